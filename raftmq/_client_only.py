@@ -16,7 +16,7 @@ FULL_PACKAGE_ONLY = frozenset(
 )  # fmt: skip
 
 
-class MissingPartFinder:
+class FullPackageOnlyFinder:
     """An import hook that comes last in ``sys.meta_path``, so it sees only modules that are not installed."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
@@ -29,4 +29,4 @@ class MissingPartFinder:
 
 
 def install() -> None:
-    sys.meta_path.append(MissingPartFinder())
+    sys.meta_path.append(FullPackageOnlyFinder())

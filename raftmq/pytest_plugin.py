@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 @pytest.fixture
 def raftmq_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
     """Start a three-node raftmq cluster for all protocols, with methods to kill, pause, partition and heal nodes."""
-    yield from _cluster(tmp_path_factory)
+    yield from _run_scripted_cluster(tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
 def raftmq_session_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
     """Start one cluster like ``raftmq_cluster`` for all tests. Its data and faults outlast the test that made them."""
-    yield from _cluster(tmp_path_factory)
+    yield from _run_scripted_cluster(tmp_path_factory)
 
 
-def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
+def _run_scripted_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedCluster]:
     from raftmq.cli.local_cluster import LocalCluster
     from raftmq.testing.chaos.fixture_cluster import ScriptedCluster
 

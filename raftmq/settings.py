@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import Literal, TypedDict
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, setting
+from raftmq.common.settings_schema import AGE_MAX_MS, Schema, SettingKind, setting
 
-COUNT, BYTES, MILLISECONDS, BOOL, CHOICE, TEXT = Kind
+COUNT, BYTES, MILLISECONDS, BOOL, CHOICE, TEXT = SettingKind
 LEASE_MS_MIN = 100
 LEASE_MS_MAX = 12 * 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000

@@ -18,7 +18,7 @@ from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition.message_id_pages import IdPages
 from raftmq.core.partition.producer_state import BatchMetadata, ProducerTable
 from raftmq.core.partition.queues.dead_letters import DeadLetterStore
-from raftmq.core.partition.queues.delivery_index import Dispatch, Line, OffsetsByHash, Schedule
+from raftmq.core.partition.queues.delivery_index import OffsetsByHash, ReadyQueue, SortedOffsetList, TimerQueue
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Leases
@@ -44,7 +44,7 @@ _CACHES: dict[type, set[str]] = {
     Leases: {"changed", "_workers", "_ends", "_due", "_settled"},
     Records: {"changed", "_columns"},
     ProcessedKeys: {"changed"},
-    Dispatch: {"_lanes"},
+    ReadyQueue: {"_lanes"},
     QueueGroup: {"_totals", "aging"},
 }
 """Attributes that may differ between equal states: what has yet to be written, and indexes that are cleaned lazily."""
@@ -57,12 +57,12 @@ _VIEWS: dict[type, Callable[[Any], object]] = {
     IdPages: lambda pages: (pages.first, pages.end, pages._pages),
     ProducerTable: lambda table: (table.expiry_ms, dict(table)),
     AbortedHistory: list,
-    Schedule: lambda schedule: schedule.late,
+    TimerQueue: lambda schedule: schedule.late,
     OffsetsByHash: lambda lines: {
         **vars(lines),
         "_packed": None,
         "_lines": {
-            key: list(line) if isinstance(line, Line) else [line]
+            key: list(line) if isinstance(line, SortedOffsetList) else [line]
             for key, line in (*lines._lines.items(), *lines._packed.items())
         },
     },

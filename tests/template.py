@@ -40,10 +40,10 @@ _exit_codes: list[object] = []
 
 def load() -> None:
     import raftmq.cli.commands
-    from raftmq.cli.run_node import load_node
+    from raftmq.cli.run_node import import_server_modules
 
     gc.disable()
-    load_node()
+    import_server_modules()
     commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.commands.__path__, "raftmq.cli.commands.")]
     for name in (*LOADED_LATER, *RELOADED, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
         importlib.import_module(name)

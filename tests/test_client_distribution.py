@@ -173,5 +173,5 @@ def test_client_distribution_installs_small_and_works_alone(repository: Path, tm
 def test_the_full_package_installs_with_its_files(repository: Path, tmp_path: Path, source: str) -> None:
     programs = install(tmp_path, repository, "raftmq", "", source)
     assert "kill-leader" in run(tmp_path, programs / "raftmq", "chaos", "list")
-    script = "import raftmq.server.main, raftmq.server.console.pages as pages; print(*pages._files())"
+    script = "import raftmq.server.main, raftmq.server.console.pages as pages; print(*pages._load_static_files())"
     assert "index.html" in run(tmp_path, programs / "python", "-c", script).split()

@@ -17,7 +17,7 @@ def test_histogram_counts_each_value_in_its_bucket(values: list[float]) -> None:
     distribution = Histogram()
     for value in values:
         distribution.add(value)
-    spread = distribution.spread()
+    spread = distribution.snapshot()
     assert spread.bounds == SECONDS
     lower = -1.0
     for bound, count in zip((*SECONDS, float("inf")), spread.counts, strict=True):
@@ -28,6 +28,6 @@ def test_histogram_counts_each_value_in_its_bucket(values: list[float]) -> None:
 
 def test_histogram_snapshot_is_unaffected_by_later_values() -> None:
     distribution = Histogram((1, 2))
-    before = distribution.spread()
+    before = distribution.snapshot()
     distribution.add(1.5)
-    assert (before.counts, distribution.spread().counts) == ((0, 0, 0), (0, 1, 0))
+    assert (before.counts, distribution.snapshot().counts) == ((0, 0, 0), (0, 1, 0))

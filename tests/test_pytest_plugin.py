@@ -95,9 +95,9 @@ def test_unused_pytest_plugin_imports_neither_the_client_nor_the_server(tmp_path
 @pytest.mark.integration
 @pytest.mark.parametrize("with_proxies", [True, False])
 def test_pytest_cluster_fixture_can_kill_pause_partition_and_heal(tmp_path: Path, with_proxies: bool) -> None:
-    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_server
+    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
 
-    server = find_server() if with_proxies else SWITCHED_OFF
+    server = find_toxiproxy_binary() if with_proxies else SWITCHED_OFF
     if server is None:
         pytest.skip("there is no toxiproxy-server")
     run_pytest(USED, tmp_path, **{BINARY_VARIABLE: str(server)})
@@ -105,6 +105,6 @@ def test_pytest_cluster_fixture_can_kill_pause_partition_and_heal(tmp_path: Path
 
 @pytest.mark.integration
 def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path) -> None:
-    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_server
+    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
 
-    run_pytest(SHARED, tmp_path, **{BINARY_VARIABLE: str(find_server() or SWITCHED_OFF)})
+    run_pytest(SHARED, tmp_path, **{BINARY_VARIABLE: str(find_toxiproxy_binary() or SWITCHED_OFF)})

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.commands.chaos import ChaosExit
+from raftmq.cli.commands.chaos import ChaosExitCode
 from raftmq.testing.sim.seed_runner import Summary
 from tools import release_check
 from tools.release_check import ROOT, Result, find_units, hash_tree, run_slow_tests, run_units, summarize
@@ -91,7 +91,7 @@ def test_slow_unit_names_each_failed_and_skipped_test_with_its_reason(tmp_path: 
 def test_experiment_must_pass_and_only_an_invalid_one_is_retried(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, verdicts: list[str], expected: Result
 ) -> None:
-    runs = iter((int(ChaosExit[verdict]), f"starting\n{verdict}: no proxy\n") for verdict in verdicts)
+    runs = iter((int(ChaosExitCode[verdict]), f"starting\n{verdict}: no proxy\n") for verdict in verdicts)
     monkeypatch.setattr(release_check, "run_module", lambda *_: next(runs))
     assert release_check.run_experiment(["run", "kill-all"], tmp_path) == expected
     assert list(runs) == []

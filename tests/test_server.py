@@ -28,7 +28,15 @@ from raftmq.errors import RaftmqError, Unavailable
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRefused, StorageRepaired
 from raftmq.node.storage.data_directory import MARKER
 from raftmq.node.wiring import NodeCore
-from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, _may_be_temporary, run
+from raftmq.server.main import (
+    EXIT_NOT_YET,
+    EXIT_REFUSED,
+    EXIT_STORAGE_FAILED,
+    Node,
+    _fail_stop,
+    _is_transient_startup_error,
+    run,
+)
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import alone, configuration
 from tests.integration.workload import Workload, until, until_logged
@@ -139,8 +147,8 @@ async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key:
 
 
 def test_read_error_during_a_start_asks_the_service_manager_to_try_again() -> None:
-    assert _may_be_temporary(StorageRefused(f"data cannot be opened: {os.strerror(errno.EIO)}"))
-    assert not _may_be_temporary(StorageRefused("data belongs to another node"))
+    assert _is_transient_startup_error(StorageRefused(f"data cannot be opened: {os.strerror(errno.EIO)}"))
+    assert not _is_transient_startup_error(StorageRefused("data belongs to another node"))
 
 
 # -- how it ends -------------------------------------------------------------------------------------------------------

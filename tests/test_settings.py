@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.common.settings_schema import AGE_MAX_MS, Kind, Schema, Setting
+from raftmq.common.settings_schema import AGE_MAX_MS, Schema, Setting, SettingKind
 from raftmq.errors import InvalidArgument
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings
@@ -24,11 +24,11 @@ EACH = [pytest.param(of, one.name, id=f"{of}: {one.name}") for of, (schema, _, _
 
 def other_value(one: Setting) -> Any:
     """Allowed, and not the default."""
-    if one.kind is Kind.BOOL:
+    if one.kind is SettingKind.BOOL:
         return not one.default
-    if one.kind is Kind.CHOICE:
+    if one.kind is SettingKind.CHOICE:
         return one.choices[-1]
-    return "header:x" if one.kind is Kind.TEXT else max(one.low, 1) + 1
+    return "header:x" if one.kind is SettingKind.TEXT else max(one.low, 1) + 1
 
 
 @pytest.mark.parametrize(("of", "name"), EACH)
@@ -39,7 +39,7 @@ def test_every_setting_round_trips_through_text_and_protobuf(of: str, name: str)
     assert one.parse(one.text(value)) == value
     changed = replace(defaults, **{name: value})
     message = message_class()
-    schema.write(schema.complete(changed), message)
+    schema.write(schema.to_full_dict(changed), message)
     assert replace(defaults, **schema.explicit_values(message_class.FromString(message.SerializeToString()))) == changed
     assert one.help.endswith(".")
 
@@ -56,7 +56,7 @@ def test_cleanup_policies_and_explicit_zero_settings_round_trip(settings: TopicS
     answer = broker_pb2.TopicInfo()
     created = storage_pb2.TopicCreated()
     altered = storage_pb2.TopicAltered()
-    TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), answer)
+    TOPIC_SETTINGS.write(TOPIC_SETTINGS.to_full_dict(settings), answer)
     assert TopicSettings(**TOPIC_SETTINGS.explicit_values(answer)) == settings  # type: ignore[arg-type]
     for event in (created, altered):
         TOPIC_SETTINGS.to_log(settings, event)

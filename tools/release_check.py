@@ -17,7 +17,7 @@ from hashlib import blake2b
 from pathlib import Path
 from xml.etree import ElementTree
 
-from raftmq.cli.commands.chaos import ChaosExit
+from raftmq.cli.commands.chaos import ChaosExitCode
 
 ROOT = Path(__file__).parents[1]
 SEEDS = 2_000
@@ -68,13 +68,13 @@ def run_experiment(arguments: Sequence[str], directory: Path) -> Result:
     """Run ``raftmq chaos``. The verdict must be PASS, and UNAVAILABLE counts as skipped."""
     for _ in range(ATTEMPTS):
         code, output = run_module(["raftmq", "chaos", *arguments], directory)
-        if code != ChaosExit.INVALID:
+        if code != ChaosExitCode.INVALID:
             break
-    if code == ChaosExit.PASS:
+    if code == ChaosExitCode.PASS:
         return Result()
-    if code == ChaosExit.UNAVAILABLE:
+    if code == ChaosExitCode.UNAVAILABLE:
         return Result(skipped=[" ".join(output[output.find("UNAVAILABLE") :].split())])
-    return Result(failed=[f"INVALID in {ATTEMPTS} attempts" if code == ChaosExit.INVALID else f"exit code {code}"])
+    return Result(failed=[f"INVALID in {ATTEMPTS} attempts" if code == ChaosExitCode.INVALID else f"exit code {code}"])
 
 
 def run_slow_tests(file: str, directory: Path) -> Result:

@@ -12,7 +12,13 @@ from typing import Any
 from raftmq.client import Client
 from raftmq.common.auth.acl_rules import VHOST_SEPARATOR
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
+from raftmq.protocols.amqp.declarations import (
+    GROUP,
+    Declaration,
+    parse_stored_declaration,
+    printable_header_name,
+    to_broker_name,
+)
 from raftmq.protocols.amqp.records.record_mapping import published_envelope
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
@@ -21,7 +27,7 @@ from raftmq.protocols.amqp.wire.message_envelope import Envelope
 _NUMBERS = ("delivery_mode", "priority", "timestamp")
 
 
-def topic_of(name: str, group: str) -> str:
+def queue_topic_name(name: str, group: str) -> str:
     """Return the name of the topic that stores a queue.
 
     An AMQP queue can also be given by its declared name: NAME in the virtual host "/", and VHOST~NAME in any other. A
@@ -30,12 +36,14 @@ def topic_of(name: str, group: str) -> str:
     if group != GROUP:
         return name
     vhost, separator, queue = name.partition(VHOST_SEPARATOR)
-    return VirtualHost(vhost).broker_name(queue) if separator else own_name(name)
+    return VirtualHost(vhost).broker_name(queue) if separator else to_broker_name(name)
 
 
 async def amqp_declaration(client: Client, topic: str, group: str) -> Declaration | None:
     """Return the AMQP declaration of a queue, or None if it is not an AMQP queue. Raises RaftmqError."""
-    return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
+    return (
+        parse_stored_declaration((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
+    )
 
 
 def format_declaration(declared: Declaration) -> str:
@@ -43,7 +51,7 @@ def format_declaration(declared: Declaration) -> str:
     return f"{declared.name!r}{f' with {arguments}' if arguments else ''}"
 
 
-def declaration_field(declared: Declaration | None) -> dict[str, object]:
+def declaration_json_field(declared: Declaration | None) -> dict[str, object]:
     """Return the name and arguments of an AMQP queue as the field "amqp" of JSON output, or {} for any other queue."""
     return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
 
@@ -53,7 +61,7 @@ def parse_envelope(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
     return published_envelope(headers)
 
 
-def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
+def envelope_json_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
     """Return a record's AMQP exchange, routing key, properties and headers as the field "amqp" of JSON output."""
     if (envelope := parse_envelope(headers)) is None:
         return {}
@@ -85,7 +93,7 @@ def format_header_value(value: bytes) -> str:
 def _to_json_value(value: Any) -> object:
     match value:
         case dict():
-            return {printable(name): _to_json_value(item) for name, item in value.items()}
+            return {printable_header_name(name): _to_json_value(item) for name, item in value.items()}
         case list():
             return [_to_json_value(item) for item in value]
         case bytes():

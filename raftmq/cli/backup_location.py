@@ -18,7 +18,7 @@ from rich.markup import escape
 from raftmq.cli import output
 from raftmq.cli.command_runner import run
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.time_options import time_option
+from raftmq.cli.time_options import parse_time_option
 
 if TYPE_CHECKING:
     from raftmq.node.backup.bucket.encoding import Key
@@ -85,14 +85,14 @@ def open_bucket(location: str, *, create: bool = False) -> ObjectStore:
     return open_store(location, options, create=create)
 
 
-def read_key(path: Path | None) -> Key | None:
+def read_encryption_key(path: Path | None) -> Key | None:
     from raftmq.node.backup.bucket.encoding import Key
 
     return None if path is None else Key.read(path)
 
 
 @contextmanager
-def command_errors() -> Iterator[None]:
+def translate_backup_errors() -> Iterator[None]:
     """Convert backup and storage errors that are raised in this context to CommandError."""
     from raftmq.node.backup.bucket.layout import AmbiguousPoint
     from raftmq.node.backup.file_format import DamagedBackup, NoBackup
@@ -162,7 +162,7 @@ class BackupLocation:
             raise typer.BadParameter("it cannot be combined with --point", param_hint="--at")
         text = self.at.strip().removesuffix(" ago").replace(" UTC", "Z")
         now = datetime.now(UTC)
-        moment = now if text == "now" else time_option(text, "--at", now=now)
+        moment = now if text == "now" else parse_time_option(text, "--at", now=now)
         assert moment is not None
         if moment > now + CLOCK_TOLERANCE:
             raise typer.BadParameter(
@@ -188,7 +188,7 @@ class BackupLocation:
 
     def _download(self, directory: Path, topics: Container[str] | None) -> Point:
         from raftmq.node.backup.bucket.download import download
-        from raftmq.node.backup.bucket.layout import choose
+        from raftmq.node.backup.bucket.layout import choose_restore_point
         from raftmq.node.backup.bucket.objects import ChainObjects, list_points
         from raftmq.node.backup.file_format import DamagedBackup
         from raftmq.node.object_store.interface import ObjectStoreError
@@ -198,11 +198,11 @@ class BackupLocation:
         chosen = []
 
         async def work() -> None:
-            with command_errors(), output.notices.status(escape(f"reading {self.location}")) as status:
-                key = read_key(self.key_file)
+            with translate_backup_errors(), output.notices.status(escape(f"reading {self.location}")) as status:
+                key = read_encryption_key(self.key_file)
                 store = open_bucket(self.location)
                 points = await list_points(store)
-                chosen.append(point := choose(points, at_ms, self.point, time.time_ns() // 1_000_000))
+                chosen.append(point := choose_restore_point(points, at_ms, self.point, time.time_ns() // 1_000_000))
 
                 def progress(size: int) -> None:
                     status.update(f"downloading restore point {point.id}: {output.size(size)}")

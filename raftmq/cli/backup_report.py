@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from raftmq.node.backup.transaction_outcomes import Outcomes
 
 
-def transaction_lines(outcomes: Outcomes) -> list[str]:
+def partial_transaction_warnings(outcomes: Outcomes) -> list[str]:
     """Return warnings about the transactions whose writes may be partly missing from a backup.
 
     This can happen if the backup is not a consistent cut across its partitions.
@@ -28,7 +28,7 @@ def transactions_to_json(outcomes: Outcomes) -> dict[str, object]:
     return {"partial_transactions": list(outcomes.partial), "unverified_transactions": list(outcomes.unverified)}
 
 
-def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
+def missing_partition_lines(missing: Sequence[MissingPartition]) -> list[str]:
     """Return one line per topic and cause, listing the partitions that are missing from a backup."""
     partitions_by_problem: dict[tuple[str, str], list[int]] = {}
     for absence in missing:
@@ -39,7 +39,7 @@ def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
     ]
 
 
-def lost_lines(lost: Sequence[LostRecords]) -> list[str]:
+def lost_offset_lines(lost: Sequence[LostRecords]) -> list[str]:
     """Return one line for each range of offsets that a backup lacks."""
     return [
         f"lost: offsets {loss.first_offset} to {loss.next_offset - 1} of partition {loss.partition} of {loss.topic}, "

@@ -23,7 +23,7 @@ import uvloop
 import raftmq
 import raftmq.config
 from raftmq.cli import exit_codes, output
-from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_name
+from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_host
 from raftmq.common.tls.diagnosis import speaks_tls
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.config.default_paths import DEFAULT_CONFIG as DEFAULT_CONFIG
@@ -101,7 +101,7 @@ class RetryNotifier:
 
     def __init__(self, name: str, *, reads: bool = False, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
-        self._access = "readable" if reads else "writable"
+        self._access_adjective = "readable" if reads else "writable"
         self._clock = clock
         self._quiet_until = 0.0
 
@@ -114,7 +114,7 @@ class RetryNotifier:
             output.print_notice(f"{self._name} is full: waiting for capacity ({error.message})")
         else:
             output.print_notice(
-                f"{self._name} is not {self._access} right now, retrying ({error.reason}: {error.message})"
+                f"{self._name} is not {self._access_adjective} right now, retrying ({error.reason}: {error.message})"
             )
 
 
@@ -142,7 +142,7 @@ class Target:
     def addresses(self) -> str:
         """Client addresses, as `raftmq.connect` takes them. Raises CommandError, ConfigError."""
         if not self.bootstrap:
-            cluster = self._cluster()
+            cluster = self._load_cluster_config()
             return ",".join(str(cluster.node(node.id).client_address) for node in cluster.nodes)
         try:
             return ",".join(str(Address.parse(part)) for part in self.bootstrap.split(","))
@@ -152,9 +152,9 @@ class Target:
     @property
     def configured_node_ids(self) -> tuple[int, ...]:
         """The ids of the nodes in the configuration file, or an empty tuple if --bootstrap was given."""
-        return () if self.bootstrap else tuple(node.id for node in self._cluster().nodes)
+        return () if self.bootstrap else tuple(node.id for node in self._load_cluster_config().nodes)
 
-    def _cluster(self) -> ClusterConfig:
+    def _load_cluster_config(self) -> ClusterConfig:
         try:
             return raftmq.config.load(self.config)
         except ConfigError as error:
@@ -179,7 +179,7 @@ class Target:
         """The certificates for connections to the nodes, or None for plain text."""
         if named := os.environ.get(TLS_VARIABLE):
             return Path(named)
-        return None if self.bootstrap else certificates(self._cluster())
+        return None if self.bootstrap else certificates(self._load_cluster_config())
 
     @asynccontextmanager
     async def client_during_outage(self) -> AsyncIterator[Client]:
@@ -256,7 +256,7 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
     `function` must reject invalid usage before its first request. If it prompts the user, it must be a plain function
     that returns a coroutine, because Ctrl-C would not interrupt a prompt inside the event loop.
     """
-    parameters = _parameters(function)
+    parameters = _keyword_parameters(function)
     shared: dict[str, Any] = {
         parameter.name: parameter.annotation for parameter in parameters if is_dataclass(parameter.annotation)
     }
@@ -269,7 +269,8 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
         run(lambda: work)
 
     target, *others = [
-        _parameters(shared[parameter.name]) if parameter.name in shared else [parameter] for parameter in parameters
+        _keyword_parameters(shared[parameter.name]) if parameter.name in shared else [parameter]
+        for parameter in parameters
     ]
     options = list(chain(*others))
     at = -1 if options and options[-1].annotation == JsonOption else len(options)
@@ -278,7 +279,7 @@ def client_command(function: Callable[..., Work]) -> Callable[..., None]:
     return command
 
 
-def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+def _keyword_parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     parameters = inspect.signature(function, eval_str=True).parameters.values()
     return [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in parameters]
 
@@ -303,10 +304,10 @@ def exit_on_error() -> Iterator[None]:
     except (typer.Exit, typer.Abort, typer.BadParameter):
         raise
     except Exception as error:  # noqa: BLE001  every error gets a message
-        fail(_output_error() or error)
+        fail(_stdout_write_error() or error)
 
 
-def _output_error() -> CommandError | None:
+def _stdout_write_error() -> CommandError | None:
     """Return an error if standard output cannot be written, for example to a full disk, or None otherwise."""
     try:
         sys.stdout.flush()
@@ -326,6 +327,6 @@ def explain_error(error: Exception) -> ExitCode:
     """Print an error for the user, and return its exit code. With RAFTMQ_DEBUG=1, raise the error instead."""
     if exit_codes.is_debug_enabled():
         raise error
-    explained = explain_unknown_name(error) or exit_codes.explain(error)
+    explained = explain_unknown_host(error) or exit_codes.explain(error)
     output.print_error(explained.message, explained.hint)
     return explained.code

@@ -175,10 +175,10 @@ LIMIT_S = 5
 """The timeout of DNS lookups. It is short because the command is interactive."""
 
 
-def explain_unknown_name(error: Exception) -> CommandError | None:
+def explain_unknown_host(error: Exception) -> CommandError | None:
     """Return the message for an error that an unknown host name caused, or None if it has another cause."""
     host = error.metadata.get("host", "") if isinstance(error, RaftmqError) else ""
-    if not host or not (why := resolve_failure(host)):
+    if not host or not (why := dns_failure_reason(host)):
         return None
     explained = explain(error)
     return CommandError(
@@ -189,7 +189,7 @@ def explain_unknown_name(error: Exception) -> CommandError | None:
     )
 
 
-def resolve_failure(host: str) -> str:
+def dns_failure_reason(host: str) -> str:
     """Return why a host name cannot be resolved, or "" if it resolves or is an address."""
     reasons = [f"no answer from a name server within {LIMIT_S} s"]
 

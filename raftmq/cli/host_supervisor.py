@@ -43,11 +43,11 @@ class HostSupervisor:
         stop_timeout_s: float,
     ) -> None:
         self._run_node = run_node
-        self._fatal_codes = fatal_codes
+        self._fatal_exit_codes = fatal_codes
         self._stop_timeout_s = stop_timeout_s
-        self._running: dict[int, NodeId] = {}
+        self._nodes_by_pid: dict[int, NodeId] = {}
         """The nodes that are running, by pid."""
-        self._start_at = dict.fromkeys(nodes, 0.0)
+        self._pending_start_times = dict.fromkeys(nodes, 0.0)
         """The nodes that are not running, each with the monotonic time at which it is due to start."""
         self._is_stopping = False
         self._must_reload = False
@@ -64,17 +64,17 @@ class HostSupervisor:
             if self._must_reload:
                 self._must_reload = False
                 self._signal_all(signal.SIGHUP)
-            for node in [node for node, due in self._start_at.items() if due <= time.monotonic()]:
+            for node in [node for node, due in self._pending_start_times.items() if due <= time.monotonic()]:
                 self._start(node)
             time.sleep(POLL_INTERVAL_S)
             for node, code in self._exited_nodes():
-                if code in self._fatal_codes:
-                    _report(f"process {node} {_describe(code)}; stopping all processes of this host")
+                if code in self._fatal_exit_codes:
+                    _print_to_stderr(f"process {node} {_describe_exit(code)}; stopping all processes of this host")
                     self._exit_code = self._exit_code or code
                     self._is_stopping = True
                 elif not self._is_stopping:
-                    _report(f"process {node} {_describe(code)}; restarting it")
-                    self._start_at[node] = time.monotonic() + RESTART_DELAY_S
+                    _print_to_stderr(f"process {node} {_describe_exit(code)}; restarting it")
+                    self._pending_start_times[node] = time.monotonic() + RESTART_DELAY_S
         self._stop_all()
         return self._exit_code
 
@@ -91,11 +91,11 @@ class HostSupervisor:
             pid = os.fork()
             if pid == 0:
                 self._run_child(node)
-            self._running[pid] = node
-            del self._start_at[node]
+            self._nodes_by_pid[pid] = node
+            del self._pending_start_times[node]
         except OSError as error:
-            _report(f"process {node} cannot be started: {error.strerror}; retrying")
-            self._start_at[node] = time.monotonic() + RESTART_DELAY_S
+            _print_to_stderr(f"process {node} cannot be started: {error.strerror}; retrying")
+            self._pending_start_times[node] = time.monotonic() + RESTART_DELAY_S
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
 
@@ -119,33 +119,33 @@ class HostSupervisor:
 
     def _exited_nodes(self) -> Iterator[tuple[NodeId, int]]:
         """Yield the nodes that have exited, each with its exit code or the negative number of the fatal signal."""
-        for pid in list(self._running):
+        for pid in list(self._nodes_by_pid):
             exited_pid, status = os.waitpid(pid, os.WNOHANG)
             if exited_pid:
-                yield self._running.pop(pid), os.waitstatus_to_exitcode(status)
+                yield self._nodes_by_pid.pop(pid), os.waitstatus_to_exitcode(status)
 
     def _stop_all(self) -> None:
         self._signal_all(signal.SIGTERM)
         deadline = time.monotonic() + self._stop_timeout_s
-        while self._running:
+        while self._nodes_by_pid:
             time.sleep(POLL_INTERVAL_S)
             if time.monotonic() > deadline:
                 self._signal_all(signal.SIGKILL)
             for node, code in self._exited_nodes():
                 # A process has no signal handlers at the very start and end of its life.
                 if code != 0 and -code not in _STOP_SIGNALS:
-                    _report(f"process {node} {_describe(code)} while stopping")
+                    _print_to_stderr(f"process {node} {_describe_exit(code)} while stopping")
                     self._exit_code = self._exit_code or (code if code > 0 else 1)
 
     def _signal_all(self, number: signal.Signals) -> None:
-        for pid in self._running:
+        for pid in self._nodes_by_pid:
             os.kill(pid, number)
 
 
-def _describe(code: int) -> str:
+def _describe_exit(code: int) -> str:
     return f"was ended by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
-def _report(message: str) -> None:
+def _print_to_stderr(message: str) -> None:
     with suppress(OSError):  # a closed log must not stop the host
         print(f"raftmq: {message}", file=sys.stderr, flush=True)

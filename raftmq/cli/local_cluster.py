@@ -63,7 +63,7 @@ _WHO = grpc.StatusCode.UNAUTHENTICATED
 
 
 @frozen
-class _View:
+class _NodeClusterView:
     """The state of the cluster as one node reports it."""
 
     controller: int
@@ -71,7 +71,7 @@ class _View:
     live: frozenset[int]
 
 
-_Settled = Callable[[_View], str]
+_Settled = Callable[[_NodeClusterView], str]
 """A function that describes the problem in a node's view of the cluster, or returns "" if there is none."""
 
 
@@ -92,11 +92,11 @@ class LocalCluster:
         if config_file is None:
             self.config_file.parent.mkdir(parents=True, exist_ok=True)
             self.config_file.write_text(dump(config))
-        self._is_generated = config_file is None
+        self._is_config_generated = config_file is None
         self.python = python
         self._children: dict[NodeId, subprocess.Popen[bytes]] = {}
-        self._statuses: dict[NodeId, int] = {}
-        self._session: Metadata = ()
+        self._exit_statuses: dict[NodeId, int] = {}
+        self._auth_metadata: Metadata = ()
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
@@ -134,7 +134,7 @@ class LocalCluster:
         A negative status is the signal that ended it.
         """
         child = self._children.get(node)
-        return self._statuses.get(node) if child is None else child.poll()
+        return self._exit_statuses.get(node) if child is None else child.poll()
 
     def log_file(self, node: NodeId) -> Path:
         directory = self.config.node(node).data_directory
@@ -154,21 +154,21 @@ class LocalCluster:
         view = self.config.node(node)
         if (pid := self.pid(node)) is not None:
             raise SupervisorError(f"node {node} is already running (pid {pid}); 'raftmq down' stops it")
-        _refuse_taken_ports(view)
+        _check_ports_free(view)
         try:
             view.data_directory.parent.mkdir(parents=True, exist_ok=True)
             with self.log_file(node).open("ab") as log:
                 # Use a separate session, so that Ctrl-C reaches only the supervisor, which stops the nodes in order.
                 child = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; arguments are ours
-                    [self.python, *self._arguments(node)],
+                    [self.python, *self._serve_arguments(node)],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
-                    env=environment_without_overrides() if self._is_generated else None,
+                    env=environment_without_overrides() if self._is_config_generated else None,
                 )
             self._children[node] = child
-            self._statuses.pop(node, None)
+            self._exit_statuses.pop(node, None)
             self._pid_file(node).write_text(f"{child.pid}\n")
         except OSError as error:
             raise SupervisorError(f"node {node} cannot start: {explain(error).message}") from error
@@ -196,13 +196,13 @@ class LocalCluster:
         """
         pid = self.pid(node)
         if pid is None:
-            self._forget(node)
+            self._forget_process(node)
             return True
         timeout_ms = self.config.timeouts.shutdown_timeout_ms + STOP_MARGIN_MS
         _signal(pid, signal.SIGTERM)
-        _signal_group(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
+        _signal_process_group(pid, signal.SIGCONT)  # a paused process handles its SIGTERM only now
         if await self._wait_for_exit(node, pid, timeout_ms / 1000):
-            self._forget(node)
+            self._forget_process(node)
             return True
         await self.kill(node)
         return False
@@ -229,13 +229,13 @@ class LocalCluster:
         pid = self.pid(node)
         if pid is not None:
             children = process_lookup.children(pid) if self.config.node(node).siblings else []
-            _signal_group(pid, signal.SIGKILL)
+            _signal_process_group(pid, signal.SIGKILL)
             for process_id in (pid, *children):
                 if not await self._wait_for_exit(node, process_id, KILL_MARGIN_MS / 1000):
                     raise SupervisorError(
                         f"node {node} (pid {process_id}) did not exit after SIGKILL: its disk may be stuck"
                     )
-        self._forget(node)
+        self._forget_process(node)
 
     def pause(self, node: NodeId) -> None:
         """Pause a node with SIGSTOP. Its connections stay open, but it does not respond."""
@@ -250,7 +250,7 @@ class LocalCluster:
 
         Raises SupervisorError after `timeout` seconds, or if the node has exited or waits for an operator.
         """
-        await self._wait([node], timeout, settled=lambda view: "")
+        await self._wait_for_nodes([node], timeout, settled=lambda view: "")
 
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None:
         """Wait until each of `nodes` (by default, all running ones) knows a controller and reports all of them as live.
@@ -260,12 +260,12 @@ class LocalCluster:
         awaited = tuple(nodes) if nodes is not None else self.running
         processes = [number for node in awaited for number in self.config.node(node).entry.process_ids]
 
-        def unsettled_reason(view: _View) -> str:
+        def unsettled_reason(view: _NodeClusterView) -> str:
             if view.controller and view.live.issuperset(processes):
                 return ""
             return f"the cluster has not settled (controller: {view.controller or '-'})"
 
-        await self._wait(awaited, timeout, unsettled_reason)
+        await self._wait_for_nodes(awaited, timeout, unsettled_reason)
 
     async def has_controller(self) -> bool:
         """Return whether any running node knows the controller. If so, the cluster works even with nodes down."""
@@ -274,14 +274,14 @@ class LocalCluster:
 
     # -- inside ------------------------------------------------------------------------------------------------
 
-    async def _wait(self, nodes: Sequence[NodeId], timeout: float, settled: _Settled) -> None:
+    async def _wait_for_nodes(self, nodes: Sequence[NodeId], timeout: float, settled: _Settled) -> None:
         loop = asyncio.get_running_loop()
         began = help_asked = loop.time()
         while amiss := await self._find_unready_node(nodes, settled):
             node, reason, is_silent = amiss
             now = loop.time()
             if is_silent and now >= began + min(WHY_AFTER_SECONDS, timeout):
-                reason = await self._waiting_reason(node) or reason
+                reason = await self._not_ready_reason(node) or reason
             for awaited in nodes:
                 if self.pid(awaited) is None:
                     raise SupervisorError(self._exit_report(awaited))
@@ -307,7 +307,7 @@ class LocalCluster:
                 waiting = node, reason, False
         return waiting
 
-    async def _describe_cluster(self, node: NodeId) -> _View | str:
+    async def _describe_cluster(self, node: NodeId) -> _NodeClusterView | str:
         """Return the cluster as a node sees it, or the reason why it does not answer."""
         target = str(self.config.node(node).client_bind)
         try:
@@ -319,22 +319,22 @@ class LocalCluster:
             stub = broker_pb2_grpc.BrokerStub(channel)
             try:
                 try:
-                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
+                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._auth_metadata)
                 except grpc.aio.AioRpcError as error:
                     if error.code() is not _WHO:
                         raise
-                    self._session = await self._sign_in(node, channel)
-                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._session)
+                    self._auth_metadata = await self._sign_in(node, channel)
+                    response = await stub.GetMetadata(_ALL, timeout=_CALL_SECONDS, metadata=self._auth_metadata)
             except grpc.aio.AioRpcError as error:
                 reason, is_unauthenticated = error.details() or error.code().name, error.code() is _WHO
             except (RaftmqError, CertificateError) as error:
                 reason, is_unauthenticated = str(error), isinstance(error, Unauthenticated)
             else:
                 live = frozenset(info.node_id for info in response.nodes if not info.fenced)
-                return _View(response.controller_node_id, live)
+                return _NodeClusterView(response.controller_node_id, live)
         # A node's certificate may lack the common name that a cluster with ACLs needs to identify the caller.
-        if is_unauthenticated and " 200 " in (await self._readyz(node)).partition("\n")[0]:
-            return _View(node, frozenset(self.config.process_ids))
+        if is_unauthenticated and " 200 " in (await self._fetch_readyz(node)).partition("\n")[0]:
+            return _NodeClusterView(node, frozenset(self.config.process_ids))
         return reason
 
     async def _sign_in(self, node: NodeId, channel: grpc.aio.Channel) -> Metadata:
@@ -356,14 +356,14 @@ class LocalCluster:
             call.cancel()
         return (("authorization", f"Bearer {session.token}"),)
 
-    async def _waiting_reason(self, node: NodeId) -> str:
+    async def _not_ready_reason(self, node: NodeId) -> str:
         """Return why a node has not joined the cluster, according to its ``/readyz`` endpoint, or "" if that is
         unknown.
         """
-        _, _, reason = (await self._readyz(node)).partition("[-] cluster: ")
+        _, _, reason = (await self._fetch_readyz(node)).partition("[-] cluster: ")
         return reason.partition("\n")[0].removeprefix("not in a cluster yet").removeprefix(": ")
 
-    async def _readyz(self, node: NodeId) -> str:
+    async def _fetch_readyz(self, node: NodeId) -> str:
         """Return the response of a node's HTTP port with its status, or "" if there is none."""
         address = self.config.node(node).http_bind
         try:
@@ -386,7 +386,7 @@ class LocalCluster:
         node_tls = NodeTls(view.tls_files, node, view.cluster.cluster, accepts_both=view.cluster.accepts_both)
         return await node_tls.security_for(str(view.client_bind))
 
-    def _arguments(self, node: NodeId) -> list[str]:
+    def _serve_arguments(self, node: NodeId) -> list[str]:
         return ["-m", "raftmq", "serve", "--node", str(node), "--config", str(self.config_file)]
 
     def _read_pid_file(self, node: NodeId) -> tuple[int, str | None]:
@@ -399,7 +399,7 @@ class LocalCluster:
             pid = int(self._pid_file(node).read_text())
         except (OSError, ValueError):
             return 0, None
-        *arguments, _ = self._arguments(node)
+        *arguments, _ = self._serve_arguments(node)
         _, is_node, file = process_lookup.command_line(pid).partition(f" {' '.join(arguments)} ")
         return pid, file if is_node else None
 
@@ -407,10 +407,10 @@ class LocalCluster:
         directory = self.config.node(node).data_directory
         return directory.with_name(directory.name + ".pid")
 
-    def _forget(self, node: NodeId) -> None:
+    def _forget_process(self, node: NodeId) -> None:
         child = self._children.pop(node, None)
         if child is not None and (status := child.poll()) is not None:
-            self._statuses[node] = status
+            self._exit_statuses[node] = status
         self._pid_file(node).unlink(missing_ok=True)
 
     async def _wait_for_exit(self, node: NodeId, pid: int, timeout: float) -> bool:
@@ -428,7 +428,7 @@ class LocalCluster:
         pid = self.pid(node)
         if pid is None:
             raise SupervisorError(f"node {node} is not running")
-        _signal_group(pid, number)
+        _signal_process_group(pid, number)
 
     def _exit_report(self, node: NodeId) -> str:
         child = self._children.get(node)
@@ -444,13 +444,13 @@ def _signal(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-def _signal_group(pid: int, number: signal.Signals) -> None:
+def _signal_process_group(pid: int, number: signal.Signals) -> None:
     """Send a signal to a node and its child processes. `start` makes each node the leader of a process group."""
     with suppress(ProcessLookupError):
         (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
 
 
-def _refuse_taken_ports(node: NodeConfig) -> None:
+def _check_ports_free(node: NodeConfig) -> None:
     for address in (address for process in (node, *node.additional_processes) for address in process.bind_addresses):
-        if obstacle := process_lookup.bind_problem(address):
+        if obstacle := process_lookup.bind_failure_reason(address):
             raise SupervisorError(f"node {node.node_id} cannot start: {address} {obstacle}")

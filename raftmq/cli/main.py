@@ -128,20 +128,20 @@ def command_line_for(first: str) -> typer.Typer:
     return overview
 
 
-def _serve_if_plainly_asked() -> None:
+def _try_serve_fast_path() -> None:
     """Start a node without loading the full CLI if the command is ``serve`` with at most --node and --config."""
     if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
         from raftmq.cli import run_node
 
         if wanted := run_node.parse_simple_arguments(sys.argv[2:]):
             gc.disable()
-            run_node.load_node()
+            run_node.import_server_modules()
             gc.freeze()
             gc.enable()
             sys.exit(run_node.run(*wanted))
 
 
-def _open_what_is_closed() -> None:
+def _reopen_closed_std_streams() -> None:
     """Open /dev/null in place of each closed standard stream, as after ``2>&-``.
 
     Otherwise, the next file to be opened would reuse the descriptor, and the event loop would abort the process.
@@ -160,12 +160,12 @@ def _open_what_is_closed() -> None:
 def main() -> None:
     """Run the ``raftmq`` script or ``python -m raftmq``. This does not return."""
     try:
-        _open_what_is_closed()
+        _reopen_closed_std_streams()
         # Imports create no garbage, and the collector would repeatedly scan all objects that they create.
         gc.set_threshold(100_000, 20, 20)
         # gRPC's own messages would come before the error that explains them. It reads this when it is imported.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-        _serve_if_plainly_asked()
+        _try_serve_fast_path()
         command = command_line_for(sys.argv[1] if len(sys.argv) > 1 else "")
         gc.freeze()
         command(prog_name="raftmq")

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.mirror.findings import Finding
-from raftmq.mirror.promotion import Confirmation, is_compared
+from raftmq.mirror.promotion import MirrorWaitResult, has_comparison
 from raftmq.mirror.state_catalog import explain
 
 ALL_KINDS = "all"
@@ -20,7 +20,7 @@ NAMES_SHOWN = 5
 
 @dataclass(frozen=True)
 class Verdict:
-    confirmation: Confirmation
+    confirmation: MirrorWaitResult
     findings: Sequence[Finding]
     accepted: Collection[str]
     """The kinds of differences that the operator accepts."""
@@ -45,13 +45,14 @@ class Verdict:
     def format_summary(self) -> str:
         names = _format_some_names(finding.topic or finding.kind for finding in self.unaccepted_differences)
         return (
-            f"the copy has {output.plural(len(self.unaccepted_differences), 'difference')} from its source, in {names}"
+            f"the copy has {output.format_count(len(self.unaccepted_differences), 'difference')} from its source, in "
+            f"{names}"
         )
 
-    def silent_topics(self) -> str:
+    def format_unreported_topics(self) -> str:
         return f" (no report for {_format_some_names(self.confirmation.silent)})" if self.confirmation.silent else ""
 
-    def accept_options(self) -> str:
+    def format_accept_flags(self) -> str:
         return " ".join(
             f"--accept {kind}" for kind in sorted({finding.kind for finding in self.unaccepted_differences})
         )
@@ -60,7 +61,7 @@ class Verdict:
         topics = self.confirmation.topics
         return {
             "complete": self.confirmation.is_confirmed and not self.differences,
-            "compared": is_compared(topics),
+            "compared": has_comparison(topics),
             "topics": [{key: value for key, value in asdict(topic).items() if key != "findings"} for topic in topics],
             "differences": [asdict(finding) for finding in self.differences],
             "limits": [asdict(finding) for finding in self.limits],
@@ -83,20 +84,22 @@ class Verdict:
             if partition.error or partition.lag
         ]
         lines = [
-            *_section("Not copied yet:", _truncate_lines(missing)),
-            *_section("Differences:" if is_confirmed else "Last known differences:", _texts(self.differences)),
-            *_section("Limits of this mirror:", _truncate_lines(_texts(self.limits))),
-            *self._conclusion(),
+            *_section_lines("Not copied yet:", _truncate_lines(missing)),
+            *_section_lines(
+                "Differences:" if is_confirmed else "Last known differences:", _format_findings(self.differences)
+            ),
+            *_section_lines("Limits of this mirror:", _truncate_lines(_format_findings(self.limits))),
+            *self._conclusion_lines(),
             *closing,
         ]
         table = output.table("", ("topic", "#partitions", "#not copied", "last report"), rows)
-        return output.stack(table, Text("\n".join(map(output.printable, lines))))
+        return output.stack_vertically(table, Text("\n".join(map(output.make_printable, lines))))
 
-    def _conclusion(self) -> Iterable[str]:
+    def _conclusion_lines(self) -> Iterable[str]:
         topics, is_confirmed, _ = self.confirmation
         if not is_confirmed:
             yield "Whatever changed in the source after the last report is not listed here, and may be missing too."
-        if not is_compared(topics):
+        if not has_comparison(topics):
             yield (
                 "No comparison is known for some topics, because the mirror has not reported one, or it or this "
                 "cluster is of an earlier release. Check exchanges, bindings and policies yourself."
@@ -110,11 +113,11 @@ def format_age(age_ms: int | None) -> str:
     return "never" if age_ms is None else f"{age_ms / 1000:,.0f} s ago"
 
 
-def _texts(findings: Iterable[Finding]) -> list[str]:
+def _format_findings(findings: Iterable[Finding]) -> list[str]:
     return [f"{finding.kind}: {finding.text}" for finding in findings]
 
 
-def _section(title: str, lines: Sequence[str]) -> list[str]:
+def _section_lines(title: str, lines: Sequence[str]) -> list[str]:
     return [title, *(f"  {line}" for line in lines)] if lines else []
 
 

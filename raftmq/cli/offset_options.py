@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 Position = Literal["earliest", "latest"] | int | datetime
 
 
-def start_of(text: str, now: datetime, option: str = "--from") -> Position:
+def parse_start_position(text: str, now: datetime, option: str = "--from") -> Position:
     """Parse the position at which a command begins to read. Raises typer.BadParameter.
 
-    A bare number is an offset. `check_reached` checks that it is not beyond the end of the topic.
+    A bare number is an offset. `check_offset_not_past_end` checks that it is not beyond the end of the topic.
     """
     if text == "earliest":
         return "earliest"
@@ -42,7 +42,7 @@ def cluster_time(client: Client) -> datetime:
     return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
 
 
-async def check_reached(
+async def check_offset_not_past_end(
     client: Client, topic: str, position: Position | None, partitions: Sequence[int] | None, option: str
 ) -> None:
     """Raise CommandError for an offset beyond the end of every partition in `partitions`, or of the topic if None.
@@ -91,7 +91,7 @@ class OffsetRanges:
     """Collects record offsets by topic and partition as ranges, which keeps them compact in memory and on screen."""
 
     def __init__(self) -> None:
-        self._runs: defaultdict[tuple[str, int], list[tuple[int, int]]] = defaultdict(list)
+        self._ranges_by_partition: defaultdict[tuple[str, int], list[tuple[int, int]]] = defaultdict(list)
         """The first and last offset of each range, in order of acknowledgement, which may differ from offset order."""
 
     def add(self, topic: str, partition: int, first: int | None, count: int = 1) -> None:
@@ -100,7 +100,7 @@ class OffsetRanges:
         """
         if first is None:
             return
-        runs = self._runs[topic, partition]
+        runs = self._ranges_by_partition[topic, partition]
         if runs and runs[-1][1] + 1 == first:
             first, count = runs[-1][0], count + first - runs[-1][0]
             runs.pop()
@@ -108,7 +108,7 @@ class OffsetRanges:
 
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic for which offsets were collected."""
-        return sorted(partition for run_topic, partition in self._runs if run_topic == topic)
+        return sorted(partition for run_topic, partition in self._ranges_by_partition if run_topic == topic)
 
     def describe(self, topic: str, partition: int) -> str:
         """Format offsets as `` at offset 3`` or `` at offsets 3 to 5, 9``, or as "" if there are none."""
@@ -124,13 +124,13 @@ class OffsetRanges:
         """Return the collected offsets as a list of ranges per topic and partition, for ``--json``."""
         return [
             {"topic": topic, "partition": partition, "first_offset": first, "last_offset": last}
-            for topic, partition in sorted(self._runs)
+            for topic, partition in sorted(self._ranges_by_partition)
             for first, last in self._merge_ranges(topic, partition)
         ]
 
     def _merge_ranges(self, topic: str, partition: int) -> list[tuple[int, int]]:
         merged: list[tuple[int, int]] = []
-        for first, last in sorted(self._runs.get((topic, partition), ())):
+        for first, last in sorted(self._ranges_by_partition.get((topic, partition), ())):
             if merged and first <= merged[-1][1] + 1:
                 merged[-1] = merged[-1][0], max(last, merged[-1][1])
             else:

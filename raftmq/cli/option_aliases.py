@@ -48,15 +48,17 @@ class OldOption(TyperOption):
         self.required = False
         self.expose_value = False
         self.envvar = None
-        self._option = option
+        self._current_option = option
         self._negates = negates
 
     def handle_parse_result(self, ctx: Any, opts: Any, args: list[str]) -> tuple[Any, list[str]]:
         value = opts.get(self.name)
         if isinstance(value, str):
-            opts[self._option.name] = value + OLD_OPTIONS[self.opts[0]] if _BARE_NUMBER.fullmatch(value) else value
+            opts[self._current_option.name] = (
+                value + OLD_OPTIONS[self.opts[0]] if _BARE_NUMBER.fullmatch(value) else value
+            )
         elif value is True:
-            opts[self._option.name] = not self._negates
+            opts[self._current_option.name] = not self._negates
         return None, args
 
 

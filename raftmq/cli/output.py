@@ -51,7 +51,7 @@ def print_notice(message: str) -> None:
     notices.print(escape(message), soft_wrap=True)
 
 
-def plural(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun, as in "1 record" or "1,200 records"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
@@ -77,7 +77,7 @@ def show(renderable: RenderableType) -> None:
     console.print(renderable)
 
 
-def stack(*renderables: RenderableType) -> RenderableType:
+def stack_vertically(*renderables: RenderableType) -> RenderableType:
     return Group(*renderables)
 
 
@@ -120,7 +120,7 @@ def show_json(document: object) -> None:
         console.on_broken_pipe()
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """Replace line ends, which would split a row of a table, and characters that control the terminal."""
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
@@ -132,7 +132,7 @@ def table(
 
     With `markup`, cells may have colours, and the caller must have escaped all untrusted text in them.
     """
-    cells = [[str(cell) if markup else escape(printable(str(cell))) for cell in row] for row in rows]
+    cells = [[str(cell) if markup else escape(make_printable(str(cell))) for cell in row] for row in rows]
     return _FittedTable(title, columns, cells)
 
 
@@ -157,21 +157,21 @@ class _FittedTable:
             return Measurement.get(console, options.update_width(UNLIMITED), renderable).minimum
 
         for is_tight in (False, True):
-            grid = self._grid(self._rows, is_tight=is_tight)
+            grid = self._render_as_grid(self._rows, is_tight=is_tight)
             if width(grid) <= options.max_width:
                 yield grid
                 return
         is_long = [any(width(cell) > options.max_width // 2 for cell in row) for row in self._rows]
         short = [row for row, long in zip(self._rows, is_long, strict=True) if not long]
-        grid = self._grid(short)
+        grid = self._render_as_grid(short)
         if short and width(grid) <= options.max_width:
             yield grid
             yield Text()
-            yield self._blocks([row for row, long in zip(self._rows, is_long, strict=True) if long])
+            yield self._render_as_blocks([row for row, long in zip(self._rows, is_long, strict=True) if long])
         else:
-            yield self._blocks(self._rows)
+            yield self._render_as_blocks(self._rows)
 
-    def _grid(self, rows: Sequence[Sequence[str]], *, is_tight: bool = False) -> Table:
+    def _render_as_grid(self, rows: Sequence[Sequence[str]], *, is_tight: bool = False) -> Table:
         grid = Table(header_style="bold", pad_edge=False, box=None, collapse_padding=is_tight)
         for column in self._columns:
             grid.add_column(column.removeprefix("#"), justify="right" if column.startswith("#") else "left")
@@ -179,7 +179,7 @@ class _FittedTable:
             grid.add_row(*row)
         return grid
 
-    def _blocks(self, rows: Sequence[Sequence[str]]) -> Table:
+    def _render_as_blocks(self, rows: Sequence[Sequence[str]]) -> Table:
         blocks = Table(show_header=False, pad_edge=False, box=None)
         blocks.add_column(style="bold")
         blocks.add_column(overflow="fold")  # a name that is cut off cannot be copied

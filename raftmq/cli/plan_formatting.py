@@ -25,11 +25,11 @@ def summary(plan: OperationPlan) -> str:
         else:
             verb = "remove"
         return (
-            f"{output.plural(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, "
-            f"{_format_estimate(plan.duration_ms)}"
+            f"{output.format_count(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, "
+            f"{_format_estimated_duration(plan.duration_ms)}"
         )
     leaders = sum(max(0, share.leaders_after - share.leaders) for share in plan.shares)
-    return "no replica to move" + (f", {output.plural(leaders, 'leader')} to change" if leaders else "")
+    return "no replica to move" + (f", {output.format_count(leaders, 'leader')} to change" if leaders else "")
 
 
 def tables(plan: OperationPlan) -> RenderableType:
@@ -41,9 +41,9 @@ def tables(plan: OperationPlan) -> RenderableType:
     shares = [
         (
             share.node_id,
-            _change(str(share.replicas), str(share.replicas_after)),
-            _change(str(share.leaders), str(share.leaders_after)),
-            _change(output.size(share.bytes), output.size(share.bytes_after)),
+            _format_before_after(str(share.replicas), str(share.replicas_after)),
+            _format_before_after(str(share.leaders), str(share.leaders_after)),
+            _format_before_after(output.size(share.bytes), output.size(share.bytes_after)),
         )
         for share in plan.shares
     ]
@@ -52,7 +52,7 @@ def tables(plan: OperationPlan) -> RenderableType:
         tables.insert(0, output.table("", ("replica of", "#from node", "#to node", "#size"), moves))
     if more := len(plan.moves) - len(moves):
         tables.insert(1, f"and {more:,} more, which --dry-run --json lists")
-    return output.stack(*tables)
+    return output.stack_vertically(*tables)
 
 
 def next_steps_hint(operation: OperationDescription) -> str:
@@ -73,14 +73,14 @@ def next_steps_hint(operation: OperationDescription) -> str:
     return f"to undo it: 'raftmq cluster move-replica {where}'{suffix}"
 
 
-def _change(before: str, after: str) -> str:
+def _format_before_after(before: str, after: str) -> str:
     return before if before == after else f"{before} -> {after}"
 
 
-def _format_estimate(milliseconds: int) -> str:
+def _format_estimated_duration(milliseconds: int) -> str:
     """Format an estimated duration in a suitable unit."""
     seconds = milliseconds / 1000
     for least, size, unit in _DURATIONS:
         if seconds >= least:
             return f"about {round(seconds / size)} {unit}"
-    return f"about {output.plural(max(1, round(seconds)), 'second')}"
+    return f"about {output.format_count(max(1, round(seconds)), 'second')}"

@@ -13,7 +13,7 @@ from raftmq.config import Address
 _LISTEN = "0A"  # the kernel's number of the TCP state, as /proc/net/tcp prints it
 
 
-def bind_problem(address: Address) -> str:
+def bind_failure_reason(address: Address) -> str:
     """Return why an address cannot be bound, as a phrase to append to the address, or "" if it is available."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:

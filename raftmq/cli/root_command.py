@@ -24,12 +24,12 @@ class RootGroup(TyperGroup):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        for command in _commands(self):
+        for command in _walk_commands(self):
             command.params += [alias for option in command.params for alias in aliases_of(option)]
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, args)
-        for selected in () if command is None else _commands(command):
+        for selected in () if command is None else _walk_commands(command):
             _tidy_help(selected, ctx)
         return name, command, rest
 
@@ -38,11 +38,11 @@ class RootGroup(TyperGroup):
         super().format_help(ctx, formatter)
 
 
-def _commands(command: Any) -> Iterator[Any]:
+def _walk_commands(command: Any) -> Iterator[Any]:
     """Yield a command and all commands below it."""
     yield command
     for subcommand in getattr(command, "commands", {}).values():
-        yield from _commands(subcommand)
+        yield from _walk_commands(subcommand)
 
 
 def _tidy_help(command: Any, ctx: Any) -> None:
@@ -70,7 +70,7 @@ def app() -> typer.Typer:
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    made.callback()(_root)
+    made.callback()(_root_callback)
     return made
 
 
@@ -80,7 +80,7 @@ def _print_version(wanted: bool) -> None:
         raise typer.Exit
 
 
-def _root(
+def _root_callback(
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,

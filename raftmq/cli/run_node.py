@@ -53,7 +53,7 @@ def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int | None, Path] 
     return (int(node), Path(file)) if is_number else None
 
 
-def load_node() -> None:
+def import_server_modules() -> None:
     """Import the server modules, keeping out optional libraries that a node does not need."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node handles it
     # Unless the environment says otherwise, gRPC's native code does not write to stderr: the errors that matter are
@@ -76,7 +76,7 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
 
     Without `config`, it is a development node. `options` are overrides in the form ``KEY=VALUE``.
     """
-    load_node()
+    import_server_modules()
     from raftmq.config.loader import load, load_development
     from raftmq.config.overrides import variables_without_prefix
     from raftmq.server import main as server
@@ -97,7 +97,7 @@ def run(node_id: int | None, config: Path | None, options: Sequence[str] = ()) -
         output.print_error(explained.message, explained.hint)
         return server.EXIT_REFUSED
     if exit_status == server.EXIT_NOT_YET:
-        _name_holders(node)
+        _report_port_owners(node)
     return exit_status
 
 
@@ -162,7 +162,7 @@ def _development_summary(node: NodeConfig) -> str:
     )
 
 
-def _name_holders(host: NodeConfig) -> None:
+def _report_port_owners(host: NodeConfig) -> None:
     """Report which processes hold the node's ports, if a port conflict prevented it from starting."""
     from raftmq.cli import output, process_lookup
 

@@ -48,19 +48,19 @@ class FileArchive:
             async for unmatched in records:
                 name = DIVERGED if unmatched.has_diverged else REMOVED
                 if name not in writers:
-                    writers[name] = stack.enter_context(self._writer(topic, name))
+                    writers[name] = stack.enter_context(self._open_line_writer(topic, name))
                 writers[name](_record_to_json(topic, unmatched))
 
     def save_bindings(self, topic: str, bindings: Sequence[exchanges_pb2.BindRequest]) -> None:
         if bindings:
-            with self._writer(topic, BINDINGS) as write:
+            with self._open_line_writer(topic, BINDINGS) as write:
                 for binding in bindings:
                     write(MessageToDict(binding, preserving_proto_field_name=True))
 
     @contextmanager
-    def _writer(self, topic: str, name: str) -> Iterator[_Write]:
+    def _open_line_writer(self, topic: str, name: str) -> Iterator[_Write]:
         """Yield a function that writes a line. The file is added to `files` once it is durable."""
-        saved = SavedFile(topic, self._folder(topic) / name)
+        saved = SavedFile(topic, self._topic_directory(topic) / name)
 
         def write(document: dict[str, object]) -> None:
             file.write(json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n")
@@ -70,7 +70,7 @@ class FileArchive:
             yield write
         self.files.append(saved)
 
-    def _folder(self, topic: str) -> Path:
+    def _topic_directory(self, topic: str) -> Path:
         if self._directory is None:
             self._directory = Path(tempfile.mkdtemp(prefix=time.strftime("failback-%Y%m%d-%H%M%S-"), dir=self._parent))
             sync_directory(self._parent)

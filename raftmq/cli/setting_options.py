@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from raftmq.cli import duration_options, output
-from raftmq.common.settings_schema import Kind, Schema, Setting, SettingsT, Value
+from raftmq.common.settings_schema import Schema, Setting, SettingKind, SettingsT, Value
 from raftmq.settings import TOPIC_SETTINGS
 
 TOPIC_OPTIONS = {setting.name: setting.name for setting in TOPIC_SETTINGS} | {"min_in_sync_replicas": "min_in_sync"}
@@ -79,7 +79,9 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
         return function(*args, changes=parse_changes(TOPIC_SETTINGS, [*(settings or ()), *named]), **options)
 
     added = {"settings": SettingsArgument, "compact": CompactOption}
-    added |= {option: _option(TOPIC_SETTINGS[name], option) for name, option in TOPIC_OPTIONS.items()}
+    added |= {
+        option: _setting_option_annotation(TOPIC_SETTINGS[name], option) for name, option in TOPIC_OPTIONS.items()
+    }
     parameters: list[inspect.Parameter] = []
     for parameter in inspect.signature(function, eval_str=True).parameters.values():
         if parameter.name == "changes":
@@ -95,16 +97,18 @@ def _plain_help(setting: Setting) -> str:
     return re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", setting.help).replace("`", "")
 
 
-def _option(setting: Setting, option: str) -> Any:
+def _setting_option_annotation(setting: Setting, option: str) -> Any:
     flag = f"--{option.removesuffix('_ms').replace('_', '-')}"
-    if setting.kind is Kind.BOOL:
+    if setting.kind is SettingKind.BOOL:
         return Annotated[bool | None, typer.Option(flag, help=_plain_help(setting))]
-    if setting.kind is Kind.CHOICE:
+    if setting.kind is SettingKind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=_plain_help(setting))]
-    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: duration_options.DurationMetavar("ms"), Kind.TEXT: "TEXT"}.get(
-        setting.kind, "NUMBER"
-    )
+    metavar = {
+        SettingKind.BYTES: "BYTES",
+        SettingKind.MILLISECONDS: duration_options.DurationMetavar("ms"),
+        SettingKind.TEXT: "TEXT",
+    }.get(setting.kind, "NUMBER")
     return Annotated[str | None, typer.Option(flag, help=_plain_help(setting), metavar=metavar)]
 
 

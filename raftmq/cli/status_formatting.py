@@ -19,20 +19,20 @@ from raftmq.client.types import (
     ReplicaDescription,
     TopicDescription,
 )
+from raftmq.health.assessment import ClusterSnapshot as ClusterSnapshot
 from raftmq.health.assessment import Health as Health
 from raftmq.health.assessment import Level as Level
-from raftmq.health.assessment import Snapshot as Snapshot
 from raftmq.health.assessment import client_certificates, format_numbers, warnings
 from raftmq.health.assessment import health as health
 from raftmq.health.assessment import unready_reasons as unready_reasons
-from raftmq.health.tls_migration import missing_rules, progress
+from raftmq.health.tls_migration import missing_acl_rules, progress
 
 _NEW_CLUSTER = 1
 """A copy of the value in ``metadata.feature_gates``, which commands do not import because it needs the server."""
 _COLOURS = {Level.HEALTHY: "green", Level.DEGRADED: "yellow", Level.UNAVAILABLE: "red"}
 
 
-def render(snapshot: Snapshot, *, by_process: bool = False) -> RenderableType:
+def render(snapshot: ClusterSnapshot, *, by_process: bool = False) -> RenderableType:
     """Format the status with one row for each host or, with `by_process`, for each process."""
     cluster = snapshot.cluster
     state = health(snapshot)
@@ -44,13 +44,13 @@ def render(snapshot: Snapshot, *, by_process: bool = False) -> RenderableType:
     if cluster.version is not None and (line := version_line(cluster.version, cluster.nodes)):
         parts.append(Text(line))
     parts += [Text(line) for line in warnings(snapshot)]
-    if move := progress(snapshot.views):
+    if move := progress(snapshot.node_views):
         parts.append(Text(str(move)))
     parts.append(Text())
     hosts = snapshot.hosts.values()
     groups = [[process] for host in hosts for process in host] if by_process else hosts
     rows = [_node_row(snapshot, processes) for processes in groups]
-    outsiders = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in cluster.nodes})
+    outsiders = sorted({*snapshot.silent, *snapshot.node_views} - {node.info.node_id for node in cluster.nodes})
     rows += [
         (node, *("-",) * 2, _format_absent_state(snapshot, node), *("-",) * 5, _format_version(snapshot, node))
         for node in outsiders
@@ -70,7 +70,7 @@ NODE_COLUMNS = (
 )  # fmt: skip
 
 
-def _node_row(snapshot: Snapshot, processes: Sequence[ClusterNodeDescription]) -> tuple[object, ...]:
+def _node_row(snapshot: ClusterSnapshot, processes: Sequence[ClusterNodeDescription]) -> tuple[object, ...]:
     """Return the row for one process, or for all processes of a host."""
     node = processes[0]
     number = node.info.node_id
@@ -95,11 +95,11 @@ def _node_row(snapshot: Snapshot, processes: Sequence[ClusterNodeDescription]) -
     )
 
 
-def _format_version(snapshot: Snapshot, node: int) -> str:
+def _format_version(snapshot: ClusterSnapshot, node: int) -> str:
     """Return the version of raftmq that a node reports. To fit 80 columns, a development build has only its hash."""
-    if node not in snapshot.views:
+    if node not in snapshot.node_views:
         return "?"
-    release, _, build = snapshot.views[node].software_version.partition("+")
+    release, _, build = snapshot.node_views[node].software_version.partition("+")
     return escape(build.rpartition(".")[2] or release)
 
 
@@ -128,7 +128,9 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
 PARTITION_COLUMNS = ("topic", "#partition", "#leader", "#epoch", "replicas", "in sync", "out of sync", "lag (entries)")
 
 
-def partition_row(topic: TopicDescription, partition: PartitionDescription, snapshot: Snapshot) -> tuple[object, ...]:
+def partition_row(
+    topic: TopicDescription, partition: PartitionDescription, snapshot: ClusterSnapshot
+) -> tuple[object, ...]:
     returning = [
         (node, word)
         for node in partition.replicas
@@ -147,7 +149,7 @@ def partition_row(topic: TopicDescription, partition: PartitionDescription, snap
     )
 
 
-def as_json(snapshot: Snapshot) -> dict[str, object]:
+def as_json(snapshot: ClusterSnapshot) -> dict[str, object]:
     """Describe the cluster's status for ``--json``. ``replicas`` is null for a node that did not answer."""
     state = health(snapshot)
     return {
@@ -156,18 +158,20 @@ def as_json(snapshot: Snapshot) -> dict[str, object]:
         "silent": {str(node): why for node, why in snapshot.silent.items()},
         "lost_links": [] if snapshot.survey is None else [list(pair) for pair in snapshot.survey.lost],
         **asdict(snapshot.cluster),
-        "open_nodes": sorted(node for node, view in snapshot.views.items() if view.open),
-        "moving_to_tls": None if (move := progress(snapshot.views)) is None else asdict(move),
-        "missing_rules": [asdict(rule) for rule in missing_rules(snapshot.views)],
+        "open_nodes": sorted(node for node, view in snapshot.node_views.items() if view.open),
+        "moving_to_tls": None if (move := progress(snapshot.node_views)) is None else asdict(move),
+        "missing_rules": [asdict(rule) for rule in missing_acl_rules(snapshot.node_views)],
         "certificates": {
             str(node): view.certificate_expires.isoformat()
-            for node, view in snapshot.views.items()
+            for node, view in snapshot.node_views.items()
             if view.certificate_expires is not None
         },
         "client_certificates": {user: expires.isoformat() for user, expires in client_certificates(snapshot).items()},
         "warnings": warnings(snapshot),
         "saturated_nodes": {
-            str(node): asdict(view.saturation) for node, view in snapshot.views.items() if view.saturation is not None
+            str(node): asdict(view.saturation)
+            for node, view in snapshot.node_views.items()
+            if view.saturation is not None
         },
         "replicas": {
             str(node): None if replicas is None else [_replica_as_json(replica) for replica in replicas]
@@ -189,7 +193,7 @@ def _host_state(states: Sequence[str]) -> str:
     return states[0] if len(states) == 1 else f"{states[0]} ({len(states)} processes)"
 
 
-def _node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
+def _node_state(snapshot: ClusterSnapshot, node: ClusterNodeDescription) -> str:
     if node.info.node_id in snapshot.silent:
         return _format_absent_state(snapshot, node.info.node_id)
     if node.leaving:
@@ -197,9 +201,9 @@ def _node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
     return "[yellow]fenced[/]" if node.info.fenced else "[green]up[/]"
 
 
-def _format_absent_state(snapshot: Snapshot, node: int) -> str:
+def _format_absent_state(snapshot: ClusterSnapshot, node: int) -> str:
     """Return the state of a node that does not respond, or that does not belong to the cluster."""
-    if node in snapshot.away:
+    if node in snapshot.unreachable_nodes:
         return "[red]no answer[/]"
     return "[yellow]running, no answer[/]" if node in snapshot.silent else "[yellow]not a member[/]"
 

@@ -20,7 +20,7 @@ WAIT_MIN_S = 0.001
 WAIT_MAX_S = 0.05
 
 
-async def write_taken(lines: bytes) -> None:
+async def write_and_wait_for_reader(lines: bytes) -> None:
     """Write `lines` to standard output, and wait until the pipe's reader has read nearly all of them.
 
     At most `AT_ONCE_BYTES` remain unread. Raises BrokenPipeError if the reader exits.
@@ -37,10 +37,10 @@ async def write_taken(lines: bytes) -> None:
         await _poll_until(lambda: bool(polled.poll(0)))
         left = left[os.write(end, left[:AT_ONCE_BYTES]) :]
     if stat.S_ISFIFO(os.fstat(end).st_mode):
-        await _poll_until(lambda: _is_taken(end, polled))
+        await _poll_until(lambda: _is_pipe_drained(end, polled))
 
 
-def _is_taken(pipe: int, polled: select.poll) -> bool:
+def _is_pipe_drained(pipe: int, polled: select.poll) -> bool:
     if any(event & select.POLLERR for _, event in polled.poll(0)):
         raise BrokenPipeError
     unread = fcntl.ioctl(pipe, termios.FIONREAD, bytes(4))

@@ -23,7 +23,7 @@ _TOGETHER = {8: "%Y%m%d", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
 _YEARS = range(2001, 2100)
 
 
-class When(NamedTuple):
+class FutureTime(NamedTuple):
     """A time in the future: `milliseconds` after the Unix epoch or, if `from_now` is set, after the current time."""
 
     milliseconds: int
@@ -65,17 +65,19 @@ def _local_to_utc(local: datetime) -> datetime:
     return datetime.fromtimestamp(timestamp, UTC)
 
 
-def when_option(text: str | None, option: str) -> When | None:
+def parse_future_time_option(text: str | None, option: str) -> FutureTime | None:
     """Parse an option with a future time, or return None if it is not given. Raises typer.BadParameter."""
     epoch = datetime.fromtimestamp(0, UTC)
     if text is not None and _SPAN.fullmatch(text):
         with contextlib.suppress(OverflowError):
-            return When((parse_time(text, epoch, ahead=True) - epoch) // timedelta(milliseconds=1), from_now=True)
-    moment = time_option(text, option, ahead=True)
-    return None if moment is None else When((moment - epoch) // timedelta(milliseconds=1), from_now=False)
+            return FutureTime((parse_time(text, epoch, ahead=True) - epoch) // timedelta(milliseconds=1), from_now=True)
+    moment = parse_time_option(text, option, ahead=True)
+    return None if moment is None else FutureTime((moment - epoch) // timedelta(milliseconds=1), from_now=False)
 
 
-def time_option(text: str | None, option: str, *, ahead: bool = False, now: datetime | None = None) -> datetime | None:
+def parse_time_option(
+    text: str | None, option: str, *, ahead: bool = False, now: datetime | None = None
+) -> datetime | None:
     """Parse an option with a time, or return None if it is not given. Raises typer.BadParameter."""
     if text is None:
         return None

@@ -7,15 +7,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.common.auth import roles
 from raftmq.common.auth.acl_rules import (
     Operation,
     Resource,
     Rule,
+    allowed_operations,
     operation_names,
-    rights,
     rule_from_proto,
     rule_to_proto,
     with_rules,
@@ -65,7 +65,7 @@ class AccessRules:
             return True
         asked = to_rule(AccessRule(user, resource, name, [operation]))
         rules = with_rules({}, [to_rule(rule) for rule in self.rules])
-        granted = rights(rules, user, asked.resource, "" if resource == "cluster" else name)
+        granted = allowed_operations(rules, user, asked.resource, "" if resource == "cluster" else name)
         return bool(granted & asked.allow)
 
 
@@ -84,7 +84,7 @@ class AccessKey:
     """The secret. It is set only on a key that `Users.add_key` has just returned."""
 
 
-class RuleAdmin(ClientPart):
+class RuleAdmin(AdminApiBase):
     """The ACL methods of ``client.admin``."""
 
     async def add_rules(
@@ -97,7 +97,7 @@ class RuleAdmin(ClientPart):
 
         Raises InvalidArgument, naming the field, and PreconditionFailed if there are too many rules.
         """
-        return await self._change(rpc_methods.ADD_RULES, rules, timeout_ms)
+        return await self._change_rules(rpc_methods.ADD_RULES, rules, timeout_ms)
 
     async def remove_rules(
         self, rules: Iterable[AccessRule], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -106,21 +106,23 @@ class RuleAdmin(ClientPart):
 
         Returns what remains of those rules. Long polls and streams that are no longer allowed are ended.
         """
-        return await self._change(rpc_methods.REMOVE_RULES, rules, timeout_ms)
+        return await self._change_rules(rpc_methods.REMOVE_RULES, rules, timeout_ms)
 
-    async def _change(self, method: AnyMethod, rules: Iterable[AccessRule], timeout_ms: int) -> tuple[AccessRule, ...]:
+    async def _change_rules(
+        self, method: AnyMethod, rules: Iterable[AccessRule], timeout_ms: int
+    ) -> tuple[AccessRule, ...]:
         wanted = [rule_to_proto(to_rule(rule)) for rule in rules]
         changed_rules: list[AccessRule] = []
         for start in range(0, len(wanted) or 1, REQUEST_MAX):
             request = method.request(rules=wanted[start : start + REQUEST_MAX])
-            changed_rules += _from_proto((await self._write(method, request, timeout_ms)).rules)
+            changed_rules += _rules_from_proto((await self._write(method, request, timeout_ms)).rules)
         return tuple(changed_rules)
 
     async def list_rules(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessRules:
         """Return all rules, or those that apply to `user`. Every user may list their own."""
         request = validating_constructor(rules_pb2.ListRulesRequest)(user=user, include_bindings=True)
         response = await self._read(rpc_methods.LIST_RULES, request, timeout_ms)
-        return AccessRules(_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
+        return AccessRules(_rules_from_proto(response.rules), response.are_enforced, tuple(response.administrators))
 
     async def grant_role(
         self,
@@ -162,15 +164,15 @@ def to_rule(rule: AccessRule) -> Rule:
     return Rule(rule.user, Resource[rule.resource.upper()], rule.name, allow, deny)
 
 
-def _from_proto(rules: Iterable[rules_pb2.AccessRule]) -> tuple[AccessRule, ...]:
+def _rules_from_proto(rules: Iterable[rules_pb2.AccessRule]) -> tuple[AccessRule, ...]:
     return tuple(from_rule(rule_from_proto(rule, "rules")) for rule in rules)
 
 
-def _key(key: access_pb2.AccessKey, secret: str = "") -> AccessKey:
+def _to_access_key(key: access_pb2.AccessKey, secret: str = "") -> AccessKey:
     return AccessKey(key.key_id, key.user, key.created_at.ToMilliseconds(), key.seed, secret)
 
 
-class Users(ClientPart):
+class Users(AdminApiBase):
     """Manages users and access keys, as ``client.users``.
 
     Passwords never leave this process. The cluster stores only verifiers, which check a password without revealing it.
@@ -187,7 +189,7 @@ class Users(ClientPart):
         Raises AlreadyExists, and InvalidArgument naming the field.
         """
         try:
-            await self._set(name, password, replace=False, timeout_ms=timeout_ms)
+            await self._set_password(name, password, replace=False, timeout_ms=timeout_ms)
         except AlreadyExists:
             if not exist_ok:
                 raise
@@ -195,9 +197,9 @@ class Users(ClientPart):
     async def set_password(self, name: str, password: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Change a user's password and end the user's sessions, with a short delay on lagging nodes. Raises
         NotFound."""
-        await self._set(name, password, replace=True, timeout_ms=timeout_ms)
+        await self._set_password(name, password, replace=True, timeout_ms=timeout_ms)
 
-    async def _set(self, name: str, password: str, *, replace: bool, timeout_ms: int) -> None:
+    async def _set_password(self, name: str, password: str, *, replace: bool, timeout_ms: int) -> None:
         if len(password) < PASSWORD_CHARACTERS_MIN:
             raise InvalidArgument(f"must have at least {PASSWORD_CHARACTERS_MIN} characters", field="password")
         verifiers = await asyncio.to_thread(make_verifiers, password)  # takes some milliseconds, by design
@@ -229,7 +231,7 @@ class Users(ClientPart):
         """
         request = validating_constructor(access_pb2.CreateAccessKeyRequest)(user=user)
         response = await self._write(rpc_methods.CREATE_ACCESS_KEY, request, timeout_ms)
-        return _key(response.key, response.secret)
+        return _to_access_key(response.key, response.secret)
 
     async def withdraw_key(self, key_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Revoke an access key, with a short delay on lagging nodes. Raises NotFound."""
@@ -240,7 +242,7 @@ class Users(ClientPart):
         """Return the access keys of `user`, or of all users, without secrets. Every user may list their own."""
         request = validating_constructor(access_pb2.ListAccessKeysRequest)(user=user)
         response = await self._read(rpc_methods.LIST_ACCESS_KEYS, request, timeout_ms)
-        return tuple(map(_key, response.keys))
+        return tuple(map(_to_access_key, response.keys))
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[str, ...]:
         """Return the sorted names of all users who have a password or an access key."""

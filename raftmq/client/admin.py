@@ -288,7 +288,7 @@ class Admin(RuleAdmin, VirtualHostAdmin):
                 topic=topic, partition=partition, before_offset=offset
             )
             request.timeout.CopyFrom(to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)))
-            response = await self._router.to_any(
+            response = await self._router.send_to_any_node(
                 rpc_methods.DELETE_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_read
             )
             starts[partition] = response.log_start_offset

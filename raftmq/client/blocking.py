@@ -120,12 +120,14 @@ class BlockingProducer(Facade[Producer]):
 
     def __init__(self, thread: LoopThread, inner: Producer) -> None:
         super().__init__(thread, inner)
-        self._posts: deque[_PostedRecord] = deque()
+        self._posted_records: deque[_PostedRecord] = deque()
         self._lock = threading.Lock()
         self._posted_bytes = 0
-        """The counted size of the records in `_posts`, and of those passed to the producer that have no result yet."""
-        self._pump: asyncio.Task[None] | None = None
-        self._deliveries = Deliveries(inner.topic, thread)
+        """The counted size of the records in `_posted_records`, and of those passed to the producer that have no result
+        yet.
+        """
+        self._enqueue_task: asyncio.Task[None] | None = None
+        self._delivery_callbacks = Deliveries(inner.topic, thread)
 
     def post(
         self,
@@ -150,11 +152,11 @@ class BlockingProducer(Facade[Producer]):
             raise RuntimeError("the producer is not open: use it inside `with`, or after `open`")
         self._thread.raise_exit()
         if on_delivery is None:
-            self._inner._check(value, key, partition, headers, timestamp_ms)
+            self._inner._validate_record(value, key, partition, headers, timestamp_ms)
         size = len(value or b"") + len(key or b"") + RECORD_OVERHEAD_BYTES
         size += sum(len(name) + len(content) + HEADER_OVERHEAD_BYTES for name, content in headers)
         posted = _PostedRecord(
-            value, key, partition, headers, timestamp_ms, on_delivery, size, self._inner._capture_context()
+            value, key, partition, headers, timestamp_ms, on_delivery, size, self._inner._capture_trace_context()
         )
         with self._lock:
             if self._posted_bytes + size > POSTED_BYTES_MAX:
@@ -162,10 +164,10 @@ class BlockingProducer(Facade[Producer]):
                     f"the send buffer is full: {self._posted_bytes} bytes are waiting to be delivered", field="value"
                 )
             self._posted_bytes += size
-            self._posts.append(posted)
-            first = len(self._posts) == 1
+            self._posted_records.append(posted)
+            first = len(self._posted_records) == 1
         if first:
-            self._thread.soon(self._start_pump)
+            self._thread.soon(self._start_enqueue_task)
 
     def flush(self) -> None:
         """Send all queued records, and wait until every delivery callback has been called. See `Producer.flush`."""
@@ -183,23 +185,23 @@ class BlockingProducer(Facade[Producer]):
 
     # -- on the client's thread
 
-    def _start_pump(self) -> None:
-        if self._pump is None or self._pump.done():
-            self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-posts")
+    def _start_enqueue_task(self) -> None:
+        if self._enqueue_task is None or self._enqueue_task.done():
+            self._enqueue_task = asyncio.create_task(self._enqueue_posted(), name="raftmq-posts")
 
     async def _enqueue_posted(self) -> None:
         """Pass the records that `post` queued to the producer in order, waiting for buffer space when necessary."""
-        while self._posts:
-            posted = self._posts[0]
+        while self._posted_records:
+            posted = self._posted_records[0]
             try:
-                receipt = await self._inner._enqueue_in(posted.context, *posted[:5])
+                receipt = await self._inner._enqueue_in_trace_context(posted.context, *posted[:5])
             except RaftmqError as error:
                 self._report_delivery(posted, error)
             except Exception as error:  # noqa: BLE001  such as a value that is not bytes: the next records are still sent
                 self._report_delivery(posted, InvalidArgument(f"{error!r}", field="value"))
             else:
                 receipt.add_done_callback(partial(self._on_receipt, posted))
-            self._posts.popleft()
+            self._posted_records.popleft()
 
     def _on_receipt(self, posted: _PostedRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         error = receipt.exception()
@@ -207,18 +209,18 @@ class BlockingProducer(Facade[Producer]):
         self._report_delivery(posted, receipt.result() if error is None else error)
 
     def _report_delivery(self, posted: _PostedRecord, end: RecordReceipt | RaftmqError) -> None:
-        self._deliveries.tell(posted.on_delivery, end, partial(self._free, posted.size))
+        self._delivery_callbacks.tell(posted.on_delivery, end, partial(self._release_posted_bytes, posted.size))
 
-    def _free(self, size: int) -> None:
+    def _release_posted_bytes(self, size: int) -> None:
         with self._lock:
             self._posted_bytes -= size
 
     async def _flush(self) -> None:
         while True:
-            if self._pump is not None and not self._pump.done():
-                await asyncio.wait({self._pump})
+            if self._enqueue_task is not None and not self._enqueue_task.done():
+                await asyncio.wait({self._enqueue_task})
             await self._inner.flush()
-            await self._deliveries.end()
+            await self._delivery_callbacks.end()
             with self._lock:
                 if not self._posted_bytes:
                     return
@@ -234,10 +236,10 @@ class BlockingConsumer(Facade[Consumer]):
     def __init__(self, thread: LoopThread, inner: Consumer) -> None:
         super().__init__(thread, inner)
         self._records: Iterator[ConsumedRecord] = iter(())
-        self._batches = Waited(lambda: self._thread, self._take)
+        self._batches = Waited(lambda: self._thread, self._take_next_batch)
         self._positions: dict[int, int] = {}
 
-    async def _take(self) -> ConsumedBatch | None:
+    async def _take_next_batch(self) -> ConsumedBatch | None:
         batch = await self._inner.next_batch()
         if batch is not None:
             self._positions[batch.partition] = batch.next_offset
@@ -296,10 +298,10 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
 
     def __init__(self, thread: LoopThread, inner: GroupConsumer) -> None:
         super().__init__(thread, inner)
-        self._records = Waited(lambda: self._thread, self._take)
+        self._records = Waited(lambda: self._thread, self._take_next_record)
         self._batches = Waited(lambda: self._thread, inner.next_batch)
 
-    async def _take(self) -> ConsumedRecord | None:
+    async def _take_next_record(self) -> ConsumedRecord | None:
         return await anext(self._inner, None)
 
     def __exit__(self, *raised: Any) -> None:
@@ -375,7 +377,7 @@ class BlockingWorker(Facade[QueueWorker]):
 
     def __init__(self, thread: LoopThread, inner: QueueWorker) -> None:
         super().__init__(thread, inner)
-        self._messages = Waited(lambda: self._thread, self._take)
+        self._messages = Waited(lambda: self._thread, self._take_next_message)
 
     @property
     def topic(self) -> str:
@@ -436,7 +438,7 @@ class BlockingWorker(Facade[QueueWorker]):
     def __iter__(self) -> Iterator[BlockingMessage]:
         return self._messages
 
-    async def _take(self) -> BlockingMessage | None:
+    async def _take_next_message(self) -> BlockingMessage | None:
         message = await anext(self._inner, None)
         return None if message is None else BlockingMessage(self._client_thread, message)
 
@@ -444,7 +446,7 @@ class BlockingWorker(Facade[QueueWorker]):
 _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_assigned", "on_revoked", "on_lost")
 
 
-def _on_own_thread(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
+def _wrap_in_own_thread(thread: LoopThread, callback: RebalanceCallback) -> RebalanceCallback:
     """Wrap a rebalance callback so that it runs on its own thread, and cannot block the client's event loop.
 
     Coroutine functions and returned awaitables still run on the event loop.
@@ -526,7 +528,7 @@ class BlockingClient(WithTables):
         for name in _CALLBACKS:
             callback = options.get(name)
             if callback is not None:
-                options[name] = _on_own_thread(self._thread, callback)
+                options[name] = _wrap_in_own_thread(self._thread, callback)
         return self._member(topics, group, **options)
 
     def transaction(

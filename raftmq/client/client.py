@@ -13,7 +13,7 @@ from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._instrumentation import traced_class
 from raftmq.client._net.callback_executor import is_async
 from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
-from raftmq.client._net.login import Secret, session_of
+from raftmq.client._net.login import Secret, create_session
 from raftmq.client._net.protobuf_conversion import in_range
 from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client._produce.accumulator import ProducerSettings
@@ -99,8 +99,8 @@ def connect(
         raise InvalidArgument("must be a regular function, not a coroutine function", field="address_map")
     if not isinstance(addresses, str):
         addresses = _join_addresses(addresses)
-    credentials = None if tls is None else _credentials(tls)
-    session = session_of(client_id, user, password, token, credentials)
+    credentials = None if tls is None else _load_tls_credentials(tls)
+    session = create_session(client_id, user, password, token, credentials)
     pool = ConnectionPool(address_map, lambda address: NodeChannel(address, session, credentials), session)
     return Client(addresses, connect_timeout_ms=connect_timeout_ms, retry=retry, address_map=address_map, pool=pool)
 
@@ -119,10 +119,10 @@ class Client(PublishingClient):
     ) -> None:
         self._addresses = addresses
         self._connect_timeout_ms = connect_timeout_ms
-        self._policy = retry or RetryPolicy()
+        self._retry_policy = retry or RetryPolicy()
         self._pool = pool or ConnectionPool(address_map)
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
-        super().__init__(Router(self._metadata, self._policy))
+        super().__init__(Router(self._metadata, self._retry_policy))
         self._transaction_managers: dict[str, TransactionManager] = {}
         """The state of each transactional id that this client has used."""
         self.admin = Admin(self._router)
@@ -454,7 +454,7 @@ class Client(PublishingClient):
 
         try:
             async with asyncio.timeout(limit_ms / 1000):
-                await self._policy.call(refresh, _may_connect_later, timeout_ms=limit_ms)
+                await self._retry_policy.call(refresh, _may_retry_connect, timeout_ms=limit_ms)
         except TimeoutError:
             await self.close()
             raise reason from None
@@ -489,7 +489,7 @@ def _join_addresses(addresses: Sequence[str]) -> str:
         raise InvalidArgument(text, field="addresses") from None
 
 
-def _credentials(tls: str | os.PathLike[str] | Tls) -> Credentials:
+def _load_tls_credentials(tls: str | os.PathLike[str] | Tls) -> Credentials:
     # Imported only here: the library that reads certificates is slow to import.
     from raftmq.common.tls.client import Credentials
     from raftmq.common.tls.pem import CertificateError
@@ -500,6 +500,6 @@ def _credentials(tls: str | os.PathLike[str] | Tls) -> Credentials:
         raise InvalidArgument(str(error), field="tls") from None
 
 
-def _may_connect_later(error: RaftmqError) -> bool:
+def _may_retry_connect(error: RaftmqError) -> bool:
     """Return whether connecting again may help, which it does not after a rejected certificate or a wrong port."""
     return may_retry_read(error) and not isinstance(error, TlsFailed | WrongPort)

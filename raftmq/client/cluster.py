@@ -12,7 +12,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.callback_executor import call
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache, Request
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase, MetadataCache, Request
 from raftmq.client.retry import may_retry_read, may_retry_write, most_informative_error
 from raftmq.client.types import (
     ClusterDescription,
@@ -40,7 +40,7 @@ node.
 """
 
 
-class _SurveyCollector:
+class _ClusterViewCollector:
     """Collects every node's view of the cluster, and merges the views into one health report (a `Survey`)."""
 
     def __init__(self, metadata: MetadataCache) -> None:
@@ -51,7 +51,7 @@ class _SurveyCollector:
         """Channels to the nodes that answered directly."""
         self.errors: list[RaftmqError] = []
 
-    async def ask_node(self, channel: NodeChannel, node: int = 0) -> str:
+    async def request_node_view(self, channel: NodeChannel, node: int = 0) -> str:
         """Request one node's description of the cluster. Return "" on success, or else the reason for the failure.
 
         If `node` is given, the node behind `channel` forwards the request to it. Raises PreconditionFailed if the node
@@ -93,7 +93,7 @@ class _SurveyCollector:
 
         return self.channels[min(self.channels, key=lambda asked: (not is_connected(asked), asked))]
 
-    def survey(self, named: Iterable[int], silent: Mapping[int, str]) -> Survey:
+    def merge_views(self, named: Iterable[int], silent: Mapping[int, str]) -> Survey:
         """Combine the responses, except those of removed nodes, which may still run with outdated metadata."""
         removed = set(newest_description(self.views).removed)
         views = {
@@ -158,7 +158,7 @@ class RecoveryPlan:
     """Whether the plan has been applied."""
 
 
-class Cluster(ClientPart):
+class Cluster(AdminApiBase):
     """Inspects the cluster and manages its nodes and replicas, as ``client.cluster``.
 
     A method that moves replicas returns once the operation is validated, recorded and started. Use `wait` to wait for
@@ -174,17 +174,19 @@ class Cluster(ClientPart):
         """
         named = tuple(named)
         metadata = self._router.metadata
-        answers = _SurveyCollector(metadata)
+        answers = _ClusterViewCollector(metadata)
         asked = dict.fromkeys(metadata.channels())
-        await asyncio.gather(*map(answers.ask_node, asked))
+        await asyncio.gather(*map(answers.request_node_view, asked))
         if not answers.views:
             raise most_informative_error(Unavailable("no node is known"), *answers.errors)
         nodes = [node.info for description in answers.views.values() for node in description.nodes]
         described = dict.fromkeys(map(metadata.channel_to_node, nodes))
-        await asyncio.gather(*(answers.ask_node(channel) for channel in described if channel not in asked))
-        missing = answers.survey(named, {}).silent
-        why = await asyncio.gather(*(answers.ask_node(answers.channel_towards(node), node) for node in missing))
-        return answers.survey(named, dict(zip(missing, why, strict=True)))
+        await asyncio.gather(*(answers.request_node_view(channel) for channel in described if channel not in asked))
+        missing = answers.merge_views(named, {}).silent
+        why = await asyncio.gather(
+            *(answers.request_node_view(answers.channel_towards(node), node) for node in missing)
+        )
+        return answers.merge_views(named, dict(zip(missing, why, strict=True)))
 
     async def describe(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> ClusterDescription:
         """Return the nodes and topics as the first responding node knows them. Use `survey` to query all nodes."""
@@ -271,7 +273,7 @@ class Cluster(ClientPart):
         request = validating_constructor(cluster_pb2.AddNodeRequest)(
             node_id=node_id, peer_host=peer_host, peer_port=peer_port, validate_only=validate_only
         )
-        return await self._begin(rpc_methods.ADD_NODE, request, timeout_ms)
+        return await self._start_operation(rpc_methods.ADD_NODE, request, timeout_ms)
 
     async def drain_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -281,14 +283,14 @@ class Cluster(ClientPart):
         Raises UnknownNode, AlreadyExists if the node is already drained, PreconditionFailed and NotEnoughReplicas.
         """
         request = validating_constructor(cluster_pb2.DrainNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(rpc_methods.DRAIN_NODE, request, timeout_ms)
+        return await self._start_operation(rpc_methods.DRAIN_NODE, request, timeout_ms)
 
     async def remove_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
     ) -> OperationDescription:
         """Remove a drained node from the cluster permanently. Raises UnknownNode and PreconditionFailed."""
         request = validating_constructor(cluster_pb2.RemoveNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(rpc_methods.REMOVE_NODE, request, timeout_ms)
+        return await self._start_operation(rpc_methods.REMOVE_NODE, request, timeout_ms)
 
     async def move_replica(
         self,
@@ -307,7 +309,7 @@ class Cluster(ClientPart):
         request = validating_constructor(cluster_pb2.MoveReplicaRequest)(
             topic=topic, partition=partition, from_node_id=from_node, to_node_id=to_node, validate_only=validate_only
         )
-        return await self._begin(rpc_methods.MOVE_REPLICA, request, timeout_ms)
+        return await self._start_operation(rpc_methods.MOVE_REPLICA, request, timeout_ms)
 
     async def change_replication_factor(
         self, topic: str, replication_factor: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -319,7 +321,7 @@ class Cluster(ClientPart):
         request = validating_constructor(cluster_pb2.ChangeReplicationFactorRequest)(
             topic=topic, replication_factor=replication_factor, validate_only=validate_only
         )
-        return await self._begin(rpc_methods.CHANGE_REPLICATION_FACTOR, request, timeout_ms)
+        return await self._start_operation(rpc_methods.CHANGE_REPLICATION_FACTOR, request, timeout_ms)
 
     async def repair_node(
         self, node_id: int, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -329,7 +331,7 @@ class Cluster(ClientPart):
         Raises UnknownNode, PreconditionFailed and NotEnoughReplicas.
         """
         request = validating_constructor(cluster_pb2.RepairNodeRequest)(node_id=node_id, validate_only=validate_only)
-        return await self._begin(rpc_methods.REPAIR_NODE, request, timeout_ms)
+        return await self._start_operation(rpc_methods.REPAIR_NODE, request, timeout_ms)
 
     async def balance(
         self, *, validate_only: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -340,7 +342,7 @@ class Cluster(ClientPart):
         another balance is in progress.
         """
         request = cluster_pb2.BalanceRequest(validate_only=validate_only)
-        return await self._begin(rpc_methods.BALANCE, request, timeout_ms)
+        return await self._start_operation(rpc_methods.BALANCE, request, timeout_ms)
 
     async def operations(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[OperationDescription, ...]:
         """Return the running and recently finished cluster operations, such as drains and replica moves, oldest
@@ -411,22 +413,22 @@ class Cluster(ClientPart):
         Applying a plan gives up the data that existed only on the lost disks. Raises PreconditionFailed if a lost node
         is alive, or if the plan is out of date.
         """
-        response = await self._router.to_any(
+        response = await self._router.send_to_any_node(
             rpc_methods.RECOVER,
             validating_constructor(cluster_pb2.RecoverRequest)(plan_id=plan_id),
             timeout_ms=timeout_ms,
             judge=may_retry_write if plan_id else may_retry_read,
         )
         if not plan_id and (missing := [disk.node_id for disk in response.given_up if not disk.replaced]):
-            await self._expect_gone(missing, response.header.node_id)
+            await self._check_nodes_down(missing, response.header.node_id)
         return RecoveryPlan(
             response.plan_id,
             tuple(GivenUpDisk(wire.node_id, wire.store_id, wire.replaced) for wire in response.given_up),
-            tuple(_group(wire) for wire in response.groups),
+            tuple(_to_group_recovery(wire) for wire in response.groups),
             response.done,
         )
 
-    async def _expect_gone(self, nodes: Iterable[int], planner: int) -> None:
+    async def _check_nodes_down(self, nodes: Iterable[int], planner: int) -> None:
         """Raise PreconditionFailed if one of `nodes` is running behind a network partition. The node that plans a
         recovery cannot see across that, but its client often can."""
         survey = await self.survey()
@@ -452,7 +454,7 @@ class Cluster(ClientPart):
         request = validating_constructor(cluster_pb2.RestoreLostRecordsRequest)(
             topic=topic, partition=partition, entries=copies
         )
-        response = await self._router.to_any(
+        response = await self._router.send_to_any_node(
             rpc_methods.RESTORE_LOST_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_write
         )
         return response.offsets
@@ -469,17 +471,19 @@ class Cluster(ClientPart):
         request = validating_constructor(cluster_pb2.GiveUpLostRecordsRequest)(
             topic=topic, partition=partition, first_offset=first_offset, last_offset=last_offset
         )
-        response = await self._router.to_any(
+        response = await self._router.send_to_any_node(
             rpc_methods.GIVE_UP_LOST_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_write
         )
         return response.offsets
 
-    async def _begin(self, method: Method[Request, Any], request: Request, timeout_ms: int) -> OperationDescription:
+    async def _start_operation(
+        self, method: Method[Request, Any], request: Request, timeout_ms: int
+    ) -> OperationDescription:
         response = await self._write(method, request, timeout_ms)
         return protobuf_conversion.operation(response.operation)
 
 
-def _group(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:
+def _to_group_recovery(wire: cluster_pb2.GroupRecovery) -> GroupRecovery:
     return GroupRecovery(
         wire.topic,
         wire.partition,
@@ -511,7 +515,7 @@ LOG_ENDS_AT_ONCE = 1_000
 """The most partitions that one ListLogEnds request may name."""
 
 
-class Backups(ClientPart):
+class Backups(AdminApiBase):
     """Reads logs by Raft group id (``PartitionDescription.group_id``, or 0 for the controller), as ``client.backups``.
 
     If a node's disk is damaged, the data is read from other nodes.
@@ -550,7 +554,7 @@ class Backups(ClientPart):
 
         # One node serves the whole log, because each node downloads whole blocks of a tiered topic.
         request = backup_pb2.ReadLogRequest(group_id=group_id, first_index=first, last_index=last, max_bytes=max_bytes)
-        response: backup_pb2.ReadLogResponse = await self._router.to_any(
+        response: backup_pb2.ReadLogResponse = await self._router.send_to_any_node(
             rpc_methods.READ_LOG, request, timeout_ms=TIMEOUT_MS, judge=judge, turn=group_id
         )
         return response.part, response.start_index

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.v1 import connections_pb2
@@ -70,7 +70,7 @@ class ConnectionList:
     """The nodes that did not respond, whose connections are missing."""
 
 
-class Connections(ClientPart):
+class Connections(AdminApiBase):
     """Lists and closes the client connections of all protocols, as ``client.connections``."""
 
     async def list(
@@ -93,7 +93,7 @@ class Connections(ClientPart):
             protocol=protocol or "", topic=topic, group=group, name_contains=containing, limit=limit, skip=skip
         )
         response = await self._read(rpc_methods.LIST_CONNECTIONS, request, timeout_ms)
-        connections = tuple(map(_connection, response.connections))
+        connections = tuple(map(_to_connection_description, response.connections))
         return ConnectionList(connections, response.total, tuple(response.silent_node_ids))
 
     async def close(self, id: str, *, reason: str = "", timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
@@ -105,7 +105,7 @@ class Connections(ClientPart):
         await self._write(rpc_methods.CLOSE_CONNECTION, request, timeout_ms)
 
 
-def _connection(row: connections_pb2.Connection) -> ConnectionDescription:
+def _to_connection_description(row: connections_pb2.Connection) -> ConnectionDescription:
     consumers = tuple(from_message(ConsumerDescription, consumer) for consumer in row.consumers)
     return from_message(
         ConnectionDescription, row, connected_ms=row.connected_for.ToMilliseconds(), consumers=consumers

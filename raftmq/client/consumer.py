@@ -11,7 +11,7 @@ from typing import Literal, Self
 from raftmq.client._consume.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
-from raftmq.client._net.protobuf_conversion import partitions_of, to_timestamp, validating_constructor
+from raftmq.client._net.protobuf_conversion import select_partition_numbers, to_timestamp, validating_constructor
 from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
@@ -139,26 +139,26 @@ class Consumer:
         self._until = until
         self._topic_id = 0
         self._fetchers: dict[int, PartitionFetcher] = {}
-        self._turn: list[PartitionFetcher] = []
+        self._round_robin_order: list[PartitionFetcher] = []
         self._changed = asyncio.Event()
         self._records: Iterator[ConsumedRecord] = iter(())
-        self._current: PartitionFetcher | None = None
-        self._last: ConsumedRecord | None = None
-        """The record of `_current`'s batch that iteration returned last. The fetcher's position does not include it
-        yet.
+        self._current_fetcher: PartitionFetcher | None = None
+        self._last_returned_record: ConsumedRecord | None = None
+        """The record of `_current_fetcher`'s batch that iteration returned last. The fetcher's position does not
+        include it yet.
         """
         self._batch_end = 0
-        """The offset after the batch of `_current`."""
-        self._returned = 0
+        """The offset after the batch of `_current_fetcher`."""
+        self._records_since_yield = 0
         """The number of records taken since the consumer last yielded to other tasks."""
-        self._affinity = LoopAffinity("the consumer")
+        self._loop_affinity = LoopAffinity("the consumer")
 
     def position(self, partition: int) -> int:
         """Return the offset of the next record that iteration yields for `partition`. Raises UnknownPartition."""
         fetcher = self._fetcher(partition)
-        if fetcher is not self._current or self._last is None:
+        if fetcher is not self._current_fetcher or self._last_returned_record is None:
             return fetcher.position
-        after = self._last.offset + 1
+        after = self._last_returned_record.offset + 1
         return after if after < self._batch_end else max(after, fetcher.position)
 
     def trimmed(self, partition: int) -> int:
@@ -179,21 +179,23 @@ class Consumer:
 
     async def __anext__(self) -> ConsumedRecord:
         for record in self._records:
-            self._last = record
+            self._last_returned_record = record
             return record
         self._note_position(self._batch_end)
-        self._current, batch = await self._next_batch()
+        self._current_fetcher, batch = await self._next_batch()
         self._records, self._batch_end = batch.records, batch.next_offset
-        self._last = next(self._records)
-        return self._last
+        self._last_returned_record = next(self._records)
+        return self._last_returned_record
 
     def _note_position(self, end: int = 0) -> None:
         """Advance the consumer's position in the current partition past the last record returned, and at least to
         `end`.
         """
-        if self._current is not None and self._last is not None:
-            self._current.position = max(self._current.position, self._last.offset + 1, end)
-            self._last = None
+        if self._current_fetcher is not None and self._last_returned_record is not None:
+            self._current_fetcher.position = max(
+                self._current_fetcher.position, self._last_returned_record.offset + 1, end
+            )
+            self._last_returned_record = None
 
     def batches(self) -> AsyncIterator[ConsumedBatch]:
         """Iterate over batches instead of records, which is several times cheaper per record.
@@ -223,7 +225,7 @@ class Consumer:
     async def close(self) -> None:
         """Stop reading, and end any iteration in progress."""
         self._router.metadata.watchers.discard(self._add_new_partitions)
-        self._turn = []
+        self._round_robin_order = []
         self._changed.set()
         await stop(self._fetchers.values())
 
@@ -234,19 +236,19 @@ class Consumer:
             await self._router.refresh_quietly()
         topic = await self._router.metadata.topic(self.topic, self._partitions)
         try:
-            starts, ends = await self._bounds(topic)
+            starts, ends = await self._resolve_offset_bounds(topic)
         except UnknownTopic:
             previous_topic = topic
             topic = await self._router.metadata.topic(self.topic)
             if topic.topic_id == previous_topic.topic_id:
                 raise
-            starts, ends = await self._bounds(topic)
+            starts, ends = await self._resolve_offset_bounds(topic)
         self._topic_id = topic.topic_id
         self._fetchers = {}
-        self._turn = []
-        for partition in partitions_of(topic, self._partitions):
+        self._round_robin_order = []
+        for partition in select_partition_numbers(topic, self._partitions):
             self._read(partition, starts[partition], ends.get(partition), may_be_newer=True)
-        self._affinity.bind_to_running_loop()
+        self._loop_affinity.bind_to_running_loop()
         if self._partitions is None and self._until is None:
             self._router.metadata.watchers.add(self._add_new_partitions)
             self._add_new_partitions()
@@ -266,7 +268,7 @@ class Consumer:
             may_be_newer=may_be_newer,
         )
         fetcher.start()
-        self._turn.append(fetcher)
+        self._round_robin_order.append(fetcher)
 
     def _add_new_partitions(self) -> None:
         """Start reading the partitions that were added to the topic after this consumer was opened. They are read from
@@ -282,19 +284,21 @@ class Consumer:
 
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
         """Return the next batch, round-robin over the partitions. Raises StopAsyncIteration when all have ended."""
-        self._affinity.check()
-        if self._returned >= RECORDS_AT_ONCE:
-            self._returned = 0
+        self._loop_affinity.check()
+        if self._records_since_yield >= RECORDS_AT_ONCE:
+            self._records_since_yield = 0
             await asyncio.sleep(0)
         while True:
             self._changed.clear()
-            for position, fetcher in enumerate(self._turn):
-                batch = fetcher.take_fetched()
+            for position, fetcher in enumerate(self._round_robin_order):
+                batch = fetcher.take_lazy_batch()
                 if batch is not None:
-                    self._returned += batch.count
-                    self._turn = self._turn[position + 1 :] + self._turn[: position + 1]
+                    self._records_since_yield += batch.count
+                    self._round_robin_order = (
+                        self._round_robin_order[position + 1 :] + self._round_robin_order[: position + 1]
+                    )
                     return fetcher, batch
-            if all(fetcher.is_finished for fetcher in self._turn):
+            if all(fetcher.is_finished for fetcher in self._round_robin_order):
                 raise StopAsyncIteration
             await self._wait()
 
@@ -302,22 +306,22 @@ class Consumer:
         """Wait until a partition has fetched more records or has failed."""
         await self._changed.wait()
 
-    async def _bounds(self, topic: TopicDescription) -> tuple[Mapping[int, int], Mapping[int, int]]:
+    async def _resolve_offset_bounds(self, topic: TopicDescription) -> tuple[Mapping[int, int], Mapping[int, int]]:
         """Return each partition's start offset and, if it has one, end offset.
 
         Raises UnknownTopic if `topic` is gone.
         """
-        partitions = partitions_of(topic, self._partitions)
+        partitions = select_partition_numbers(topic, self._partitions)
         start = self._start
         until = self._until
         offsets: Mapping[int, PartitionOffsets] = {}
         if isinstance(start, str | datetime) or until == "high_watermark":
-            offsets = await self._offsets(topic, partitions, start if isinstance(start, datetime) else None)
+            offsets = await self._list_offsets(topic, partitions, start if isinstance(start, datetime) else None)
         high_watermarks = {partition: bounds.high_watermark for partition, bounds in offsets.items()}
         ends: Mapping[int, int]
         if isinstance(until, datetime):
-            partition_offsets = await self._offsets(topic, partitions, until)
-            ends = {partition: _position_of(bounds) for partition, bounds in partition_offsets.items()}
+            partition_offsets = await self._list_offsets(topic, partitions, until)
+            ends = {partition: _offset_found_by_time(bounds) for partition, bounds in partition_offsets.items()}
         elif isinstance(until, int):
             ends = dict.fromkeys(partitions, until)
         else:
@@ -327,7 +331,7 @@ class Consumer:
         if start == "earliest":
             return {partition: bounds.log_start_offset for partition, bounds in offsets.items()}, ends
         if isinstance(start, datetime):
-            return {partition: _position_of(bounds) for partition, bounds in offsets.items()}, ends
+            return {partition: _offset_found_by_time(bounds) for partition, bounds in offsets.items()}, ends
         if isinstance(start, int):
             return dict.fromkeys(partitions, start), ends
         missing = sorted(set(partitions) - set(start))
@@ -335,7 +339,7 @@ class Consumer:
             raise InvalidArgument(f"no start offset is given for partitions {missing}", field="start")
         return start, ends
 
-    async def _offsets(
+    async def _list_offsets(
         self, topic: TopicDescription, partitions: Sequence[int], appended_at: datetime | None
     ) -> Mapping[int, PartitionOffsets]:
         return await list_offsets(
@@ -354,7 +358,7 @@ class Consumer:
         return fetcher
 
 
-def _position_of(offsets: PartitionOffsets) -> int:
+def _offset_found_by_time(offsets: PartitionOffsets) -> int:
     """Return the offset that a lookup by timestamp found. Raises Unimplemented if the leader is too old for such
     lookups.
     """

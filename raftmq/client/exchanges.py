@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeVar, cast, get_args
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Request
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase, Request
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
@@ -108,7 +108,7 @@ _NAMES = {number: name for name, number in _KINDS.items()}
 _MATCHES = {"all": exchanges_pb2.HEADER_MATCH_ALL, "any": exchanges_pb2.HEADER_MATCH_ANY}
 
 
-class Exchanges(ClientPart):
+class Exchanges(AdminApiBase):
     """Manages exchanges and bindings, as ``client.exchanges``.
 
     All changes are idempotent: existing exchanges and bindings are left unchanged. A client's publishes see every
@@ -144,8 +144,8 @@ class Exchanges(ClientPart):
         request = validating_constructor(exchanges_pb2.DeclareExchangeRequest)(
             name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
-        response = await self._change(rpc_methods.DECLARE_EXCHANGE, request, timeout_ms)
-        return _exchange(response.exchange)
+        response = await self._send_change_request(rpc_methods.DECLARE_EXCHANGE, request, timeout_ms)
+        return _to_exchange_description(response.exchange)
 
     async def delete(self, name: str, *, force: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete an exchange and its bindings. Raises UnknownExchange.
@@ -154,7 +154,7 @@ class Exchanges(ClientPart):
         PreconditionFailed.
         """
         request = validating_constructor(exchanges_pb2.DeleteExchangeRequest)(name=name, force=force)
-        await self._change(rpc_methods.DELETE_EXCHANGE, request, timeout_ms)
+        await self._send_change_request(rpc_methods.DELETE_EXCHANGE, request, timeout_ms)
 
     async def bind(
         self,
@@ -190,8 +190,8 @@ class Exchanges(ClientPart):
             brief=brief,
             validate_only=validate_only,
         )
-        response = await self._change(rpc_methods.BIND, request, timeout_ms)
-        return _exchange(response.exchange)
+        response = await self._send_change_request(rpc_methods.BIND, request, timeout_ms)
+        return _to_exchange_description(response.exchange)
 
     async def unbind(
         self,
@@ -216,14 +216,14 @@ class Exchanges(ClientPart):
             binding=_build_binding(topic, to_exchange, routing_key, headers, match, label),
             brief=brief,
         )
-        response = await self._change(rpc_methods.UNBIND, request, timeout_ms)
-        return _exchange(response.exchange)
+        response = await self._send_change_request(rpc_methods.UNBIND, request, timeout_ms)
+        return _to_exchange_description(response.exchange)
 
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[ExchangeDescription, ...]:
         """Return all exchanges, sorted by name."""
         request = exchanges_pb2.ListExchangesRequest()
         response = await self._read(rpc_methods.LIST_EXCHANGES, request, timeout_ms)
-        return tuple(_exchange(exchange) for exchange in response.exchanges)
+        return tuple(_to_exchange_description(exchange) for exchange in response.exchanges)
 
     async def trace(
         self,
@@ -248,7 +248,9 @@ class Exchanges(ClientPart):
         )
         return RouteDescription(tuple(response.topics), tuple(steps))
 
-    async def _change(self, method: Method[Request, _Changed], request: Request, timeout_ms: int) -> _Changed:
+    async def _send_change_request(
+        self, method: Method[Request, _Changed], request: Request, timeout_ms: int
+    ) -> _Changed:
         response = await self._write(method, request, timeout_ms)
         self.version = max(self.version, response.metadata_version)
         return response
@@ -292,7 +294,7 @@ def _to_binding_description(wire: exchanges_pb2.Binding) -> BindingDescription:
     )
 
 
-def _exchange(wire: exchanges_pb2.ExchangeInfo) -> ExchangeDescription:
+def _to_exchange_description(wire: exchanges_pb2.ExchangeInfo) -> ExchangeDescription:
     kind = cast("ExchangeKindName", _NAMES.get(wire.kind, "unknown"))
     return ExchangeDescription(
         wire.name, kind, wire.alternate_exchange, tuple(map(_to_binding_description, wire.bindings)), wire.label

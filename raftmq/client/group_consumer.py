@@ -7,7 +7,7 @@
         v
     one PartitionFetcher per partition ──> iteration ──> processed ──> Commits
 
-The application processes one record at a time. The current record (``_hand``) is the one that iteration returned last.
+The application processes one record at a time. The current record is the one that iteration returned last.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from typing import TYPE_CHECKING, Self
 
 from raftmq.client._consume.commits import (
     CommitMetadata,
-    Commits,
     Ends,
     GroupSettings,
+    OffsetCommitter,
     OwnedPartition,
-    Pauses,
-    expect_offsets_of,
-    expect_read,
+    PausedPartitions,
+    check_may_commit,
+    check_metadata_partitions,
     high_watermarks,
-    offsets_of,
-    raise_first,
+    offsets_to_commit,
+    raise_first_rejection,
     run_callback,
     starting_offsets,
     topic_ids_of,
 )
 from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher, stop
-from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership, Partition
+from raftmq.client._consume.membership import Assignment, CoordinatorClient, MemberSettings, Membership, Partition
 from raftmq.client._consume.transaction_offsets import TransactionReads
 from raftmq.client._net.event_loop import BatchIterator, LoopAffinity
 from raftmq.client._net.router import Router
@@ -92,7 +92,7 @@ class GroupConsumer:
         self,
         topics: tuple[str, ...],
         router: Router,
-        calls: CoordinatorCalls,
+        calls: CoordinatorClient,
         fetch: FetchSettings,
         member: MemberSettings,
         settings: GroupSettings,
@@ -100,33 +100,33 @@ class GroupConsumer:
         self.topics = topics
         self.group = calls.group
         self._router = router
-        self._fetch = fetch
+        self._fetch_settings = fetch
         self._settings = settings
-        self._is_static = bool(member.instance_id)
+        self._is_static_member = bool(member.instance_id)
         self._membership = Membership(calls, member, self)
-        self._commits = Commits(calls, self._membership, settings.timeout_ms)
-        self._owned: dict[Partition, OwnedPartition] = {}
-        self._taking: Assignment = {}
-        self._wanted: Assignment = {}
+        self._committer = OffsetCommitter(calls, self._membership, settings.timeout_ms)
+        self._owned_partitions: dict[Partition, OwnedPartition] = {}
+        self._starting_partitions: Assignment = {}
+        self._target_assignment: Assignment = {}
         self._ends: Ends | None = None
         """With start "latest": the high watermarks of the partitions when the block was entered."""
-        self._left: dict[Partition, OwnedPartition] = {}
+        self._formerly_owned: dict[Partition, OwnedPartition] = {}
         """The state of partitions that this member lost with its session."""
-        self._pauses = Pauses()
-        self._hand: OwnedPartition | None = None
-        self._after_hand = 0
+        self._pauses = PausedPartitions()
+        self._processing_partition: OwnedPartition | None = None
+        self._processing_end_offset = 0
         self._transaction_reads: TransactionReads | None = None
         """The records that an open transaction has consumed, or None if there is no transaction."""
-        self._hand_free = asyncio.Event()
-        self._hand_free.set()
+        self._processing_done = asyncio.Event()
+        self._processing_done.set()
         self._turn_timer: asyncio.TimerHandle | None = None
-        self._turn: list[OwnedPartition] = []
+        self._round_robin_order: list[OwnedPartition] = []
         self._changed = asyncio.Event()
-        self._lost: list[Partition] = []
+        self._lost_partitions: list[Partition] = []
         self._due = asyncio.Event()
         self._error: BaseException | None = None
         self._is_closed = False
-        self._affinity = LoopAffinity("the consumer")
+        self._loop_affinity = LoopAffinity("the consumer")
         self._tasks: list[asyncio.Task[None]] = []
 
     # -- assignment and positions ----------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ class GroupConsumer:
     @property
     def assignment(self) -> tuple[Partition, ...]:
         """The (topic, partition) pairs that this consumer currently reads."""
-        return tuple(sorted(key for key, owned in self._owned.items() if not owned.is_leaving))
+        return tuple(sorted(key for key, owned in self._owned_partitions.items() if not owned.is_leaving))
 
     @property
     def member_id(self) -> str:
@@ -154,7 +154,7 @@ class GroupConsumer:
         return self._require_owned(topic, partition).fetcher.trimmed
 
     def _require_owned(self, topic: str, partition: int) -> OwnedPartition:
-        owned = self._owned.get((topic, partition))
+        owned = self._owned_partitions.get((topic, partition))
         if owned is None:
             raise UnknownPartition(f"this consumer does not read {topic}/{partition} now", field="partition")
         return owned
@@ -181,7 +181,7 @@ class GroupConsumer:
             self._mark_processed()
             await self._membership.allow_overdue_heartbeat()
             owned = await self._wait_for_ready_partition(OwnedPartition.offset_after_next)
-            if self._membership.is_valid and self._may_give(owned):
+            if self._membership.is_valid and self._may_return_from(owned):
                 self._note_returned(owned, owned.offset_after_next())
                 return owned.pending.popleft()
             await self._membership.wait_until_valid()
@@ -202,7 +202,7 @@ class GroupConsumer:
             except StopAsyncIteration:
                 return None
             batch = owned.batch
-            if self._membership.is_valid and self._may_give(owned) and batch is not None:
+            if self._membership.is_valid and self._may_return_from(owned) and batch is not None:
                 self._note_returned(owned, batch.next_offset)
                 owned.pending.clear()
                 return batch
@@ -231,15 +231,15 @@ class GroupConsumer:
         succeed or fail independently: the error lists the rejected partitions in ``metadata["refused"]``, and the
         others are committed.
         """
-        self._affinity.check()
+        self._loop_affinity.check()
         if self._transaction_reads is not None:
             raise PreconditionFailed(
                 "cannot commit while an open transaction manages this consumer's offsets: they are committed with "
                 "the transaction"
             )
         if offsets is None:
-            is_late = self._hand is not None and self._hand.is_lost
-            raise_first(await self._commits.commit(self._returned_offsets(), metadata))
+            is_late = self._processing_partition is not None and self._processing_partition.is_lost
+            raise_first_rejection(await self._committer.commit(self._returned_offsets(), metadata))
             if is_late:
                 raise StaleMember(
                     "the current record's partition may have been reassigned to another consumer, so the record will "
@@ -247,19 +247,19 @@ class GroupConsumer:
                 )
         else:
             topic_ids = topic_ids_of(offsets)
-            offsets = offsets_of(offsets)
-            expect_offsets_of(metadata, offsets)
-            expect_read(offsets, self._owned, self._hand, topic_ids)
-            raise_first(await self._commits.commit(offsets, metadata, only_advances=False))
+            offsets = offsets_to_commit(offsets)
+            check_metadata_partitions(metadata, offsets)
+            check_may_commit(offsets, self._owned_partitions, self._processing_partition, topic_ids)
+            raise_first_rejection(await self._committer.commit(offsets, metadata, only_advances=False))
 
     def _returned_offsets(self) -> dict[Partition, int]:
         """Return the offset after the last record returned to the application, for each partition."""
-        offsets = {key: owned.done for key, owned in self._owned.items() if not owned.is_lost}
-        if self._hand is not None and not self._hand.is_lost:
-            offsets[self._hand.key] = self._after_hand
+        offsets = {key: owned.done for key, owned in self._owned_partitions.items() if not owned.is_lost}
+        if self._processing_partition is not None and not self._processing_partition.is_lost:
+            offsets[self._processing_partition.key] = self._processing_end_offset
         return offsets
 
-    def _may_give(self, owned: OwnedPartition) -> bool:
+    def _may_return_from(self, owned: OwnedPartition) -> bool:
         return not owned.is_leaving and owned.key not in self._pauses
 
     def _note_returned(self, owned: OwnedPartition, after: int) -> None:
@@ -267,32 +267,32 @@ class GroupConsumer:
 
         Once a batch is used up, or has taken TURN_S, the other partitions are served first.
         """
-        self._hand = owned
-        self._after_hand = after
-        self._hand_free.clear()
+        self._processing_partition = owned
+        self._processing_end_offset = after
+        self._processing_done.clear()
         if self._transaction_reads is not None:
             self._transaction_reads.add(owned, after)
         if after == owned.pending_end:
-            self._end_turn(owned)
+            self._end_partition_turn(owned)
         elif self._turn_timer is None:
-            self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._end_turn, owned)
+            self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._end_partition_turn, owned)
 
-    def _end_turn(self, owned: OwnedPartition) -> None:
+    def _end_partition_turn(self, owned: OwnedPartition) -> None:
         if self._turn_timer is not None:
             self._turn_timer.cancel()
             self._turn_timer = None
-        self._turn = sorted(self._turn, key=lambda other: other is owned)
+        self._round_robin_order = sorted(self._round_robin_order, key=lambda other: other is owned)
 
     def _mark_processed(self) -> None:
         """Mark the records returned so far as processed, because the application is asking for the next one."""
-        if self._hand is not None:
-            self._hand.done = max(self._hand.done, self._after_hand)
-            present = self._owned.get(self._hand.key)
-            if present is not None and present.former is self._hand:
-                present.resume_from(self._hand)
-            self._hand = None
+        if self._processing_partition is not None:
+            self._processing_partition.done = max(self._processing_partition.done, self._processing_end_offset)
+            present = self._owned_partitions.get(self._processing_partition.key)
+            if present is not None and present.former is self._processing_partition:
+                present.resume_from(self._processing_partition)
+            self._processing_partition = None
             if self._transaction_reads is None:
-                self._hand_free.set()
+                self._processing_done.set()
 
     async def _wait_for_ready_partition(self, after: Callable[[OwnedPartition], int]) -> OwnedPartition:
         """Wait for the next partition with a record that may be returned to the application, and return it.
@@ -300,29 +300,36 @@ class GroupConsumer:
         `after` gives the offset after the records that will be returned. Raises StopAsyncIteration once the consumer is
         closed.
         """
-        self._affinity.check()
+        self._loop_affinity.check()
         while True:
             self._changed.clear()
             if self._error is not None:
                 raise self._error
             if self._is_closed:
                 raise StopAsyncIteration
-            ready = next((owned for owned in self._turn if self._may_give(owned) and self._fill(owned)), None)
+            ready = next(
+                (
+                    owned
+                    for owned in self._round_robin_order
+                    if self._may_return_from(owned) and self._ensure_record_ready(owned)
+                ),
+                None,
+            )
             if ready is None:
                 await self._changed.wait()
-            elif await self._may_begin(ready, after(ready)):
+            elif await self._precommit_if_at_most_once(ready, after(ready)):
                 return ready
 
-    def _fill(self, owned: OwnedPartition) -> bool:
+    def _ensure_record_ready(self, owned: OwnedPartition) -> bool:
         """Return whether a partition has a fetched record ready. An unreachable leader does not block the other
         partitions: its error is raised only if none of them has responded for ``unavailable_timeout_ms`` either.
         """
         try:
             return owned.fill()
         except RaftmqError as error:
-            timeout_s = self._fetch.unavailable_timeout_ms / 1000
+            timeout_s = self._fetch_settings.unavailable_timeout_ms / 1000
             since = asyncio.get_running_loop().time() - timeout_s
-            others = [other for other in self._owned.values() if other is not owned]
+            others = [other for other in self._owned_partitions.values() if other is not owned]
             if not error.retriable or not any(other.pending or other.fetcher.has_answered(since) for other in others):
                 raise
             _log.warning(
@@ -337,13 +344,13 @@ class GroupConsumer:
             owned.fetcher.start()
             return False
 
-    async def _may_begin(self, owned: OwnedPartition, after: int) -> bool:
+    async def _precommit_if_at_most_once(self, owned: OwnedPartition, after: int) -> bool:
         """Return whether the records below the offset `after` may be returned to the application. With at-most-once
         delivery (commit mode "before"), this commits that offset first, and returns True only if the commit succeeds.
         """
         if self._settings.commit == "before" and after > owned.begun:
             try:
-                if await self._commits.commit({owned.key: after}):
+                if await self._committer.commit({owned.key: after}):
                     return False
             except (UnknownMember, StaleMember, FencedMember, NotFound):
                 await asyncio.sleep(RETRY_S)  # the next heartbeat response says what this member may read
@@ -354,7 +361,7 @@ class GroupConsumer:
     # -- the block -------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._affinity.bind_while_opening():
+        with self._loop_affinity.bind_while_opening():
             for topic in self.topics:
                 await self._router.metadata.topic(topic)
             if self._settings.start == "latest":
@@ -377,7 +384,7 @@ class GroupConsumer:
 
         With an instance id, the partitions stay reserved for a successor until the session expires.
         """
-        has_overslept = self._membership.has_overslept  # read first: the next heartbeat may reset it
+        has_overslept = self._membership.is_expired_by_loop_stall  # read first: the next heartbeat may reset it
         self._is_closed = True
         self._changed.set()
         tasks = self._tasks
@@ -385,22 +392,22 @@ class GroupConsumer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._hand = None
-        self._hand_free.set()
-        unsettled = self._possibly_uncommitted(has_overslept or self._membership.has_overslept)
+        self._processing_partition = None
+        self._processing_done.set()
+        unsettled = self._possibly_uncommitted(has_overslept or self._membership.is_expired_by_loop_stall)
         try:
-            if self._owned:
-                await self._revoke(self._owned)
+            if self._owned_partitions:
+                await self._revoke(self._owned_partitions)
         except RaftmqError:
             pass  # records that are not committed are delivered again
         finally:
-            await self._remove(self._owned)
+            await self._remove_partitions(self._owned_partitions)
             await self._membership.stop()
-            if not self._is_static:
+            if not self._is_static_member:
                 await self._membership.leave()
         if unsettled:
             with contextlib.suppress(RaftmqError):
-                await self._commits.commit_afterwards(unsettled)
+                await self._committer.commit_after_leaving(unsettled)
 
     def _possibly_uncommitted(self, has_overslept: bool) -> list[OwnedPartition]:
         """Return the partitions whose processed offsets may still be uncommitted because the consumer group session
@@ -409,26 +416,26 @@ class GroupConsumer:
         Without that commit, an application that blocks the event loop for a whole session and then exits would repeat
         the same work on every run.
         """
-        left = {**self._left, **self._owned}
-        self._left = {}
+        left = {**self._formerly_owned, **self._owned_partitions}
+        self._formerly_owned = {}
         if self._settings.commit != "after" or not has_overslept:
             return []
-        for key, owned in self._owned.items():
-            owned.committed = self._commits.committed.get(key, -1)
+        for key, owned in self._owned_partitions.items():
+            owned.committed = self._committer.committed.get(key, -1)
         return list(left.values())
 
     # -- for the membership: none of these waits -------------------------------------------------------------------
 
     def _on_assignment(self, partitions: Assignment) -> None:
         """Set the new assignment. From now on this consumer may read only `partitions`."""
-        self._wanted = partitions
+        self._target_assignment = partitions
         self._due.set()
 
     def _on_partitions_lost(self) -> None:
         """Stop returning records after the assigned partitions were lost. Commits for them are rejected from now on."""
-        self._wanted = {}
-        self._lost += sorted(key for key, owned in self._owned.items() if not owned.is_lost)
-        for owned in self._owned.values():
+        self._target_assignment = {}
+        self._lost_partitions += sorted(key for key, owned in self._owned_partitions.items() if not owned.is_lost)
+        for owned in self._owned_partitions.values():
             owned.is_leaving = owned.is_lost = True
         self._due.set()
 
@@ -437,15 +444,17 @@ class GroupConsumer:
         self._error = error
         self._changed.set()
 
-    def _read_now(self) -> Assignment:
+    def _partitions_in_use(self) -> Assignment:
         """Return the partitions that this consumer reads or is about to read."""
-        return {key: owned.topic_id for key, owned in self._owned.items() if not owned.is_lost} | dict(self._taking)
+        return {key: owned.topic_id for key, owned in self._owned_partitions.items() if not owned.is_lost} | dict(
+            self._starting_partitions
+        )
 
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
         assigned = _on_assignment
         lost = _on_partitions_lost
         failed = _fail
-        reading = _read_now
+        reading = _partitions_in_use
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in ("assigned", "lost", "failed", "reading")]
@@ -459,10 +468,18 @@ class GroupConsumer:
         while True:
             self._due.clear()
             try:
-                await self._drop_lost()
-                if gone := [key for key, owned in self._owned.items() if not owned.is_retained(self._wanted.get(key))]:
+                await self._drop_lost_partitions()
+                if gone := [
+                    key
+                    for key, owned in self._owned_partitions.items()
+                    if not owned.is_retained(self._target_assignment.get(key))
+                ]:
                     await self._revoke(gone)
-                if new := {key: topic_id for key, topic_id in self._wanted.items() if key not in self._owned}:
+                if new := {
+                    key: topic_id
+                    for key, topic_id in self._target_assignment.items()
+                    if key not in self._owned_partitions
+                }:
                     await self._assign(new)
             except UnknownMember:
                 self._due.set()  # all partitions are lost by now; the heartbeat in flight decides
@@ -485,28 +502,28 @@ class GroupConsumer:
                 return
             await self._due.wait()
 
-    async def _drop_lost(self) -> None:
-        lost = self._lost
-        self._lost = []
+    async def _drop_lost_partitions(self) -> None:
+        lost = self._lost_partitions
+        self._lost_partitions = []
         if lost:
             for key in lost:
-                if (owned := self._owned.get(key)) is not None:
-                    owned.committed = self._commits.committed.get(key, -1)
-                    self._left[key] = owned
-            await self._remove(lost)
+                if (owned := self._owned_partitions.get(key)) is not None:
+                    owned.committed = self._committer.committed.get(key, -1)
+                    self._formerly_owned[key] = owned
+            await self._remove_partitions(lost)
             await run_callback(self._settings.on_lost or self._settings.on_revoked, lost)
 
     async def _revoke(self, gone: Collection[Partition]) -> None:
         """Revoke partitions: stop returning records, wait for the current record, commit, and notify the
         coordinator."""
         keys = sorted(gone)
-        leaving = [self._owned[key] for key in keys]
+        leaving = [self._owned_partitions[key] for key in keys]
         for owned in leaving:
             owned.is_leaving = True
-        if worked_on := [owned for owned in leaving if owned is self._hand or owned.held is not None]:
+        if worked_on := [owned for owned in leaving if owned is self._processing_partition or owned.held is not None]:
             try:
                 async with asyncio.timeout(self._settings.revoke_wait_ms / 1000):
-                    await self._hand_free.wait()
+                    await self._processing_done.wait()
             except TimeoutError:
                 _log.warning(
                     "group %s: work on a record of %s/%d took longer than %.0f s after the partition was revoked "
@@ -520,17 +537,17 @@ class GroupConsumer:
             owned.is_revoked = True
         try:
             if self._settings.commit == "after":
-                await self._commits.commit({owned.key: owned.settled for owned in leaving if not owned.is_lost})
+                await self._committer.commit({owned.key: owned.settled for owned in leaving if not owned.is_lost})
         except (UnknownMember, StaleMember, NotFound):
             pass  # the partition already belongs to another member, or was deleted
-        await self._remove(keys)
+        await self._remove_partitions(keys)
         self._membership.confirm()
 
-    async def _remove(self, keys: Collection[Partition]) -> None:
-        removed = [self._owned.pop(key) for key in tuple(keys) if key in self._owned]
+    async def _remove_partitions(self, keys: Collection[Partition]) -> None:
+        removed = [self._owned_partitions.pop(key) for key in tuple(keys) if key in self._owned_partitions]
         for owned in removed:
             owned.is_lost = True
-        self._turn = [owned for owned in self._turn if owned not in removed]
+        self._round_robin_order = [owned for owned in self._round_robin_order if owned not in removed]
         self._pauses.forget(keys)
         await stop(owned.fetcher for owned in removed)
 
@@ -540,20 +557,20 @@ class GroupConsumer:
         Nothing is awaited between the last check of the assignment and ``on_assigned``, so the callback is never called
         for a partition that this consumer already knows to be revoked or lost.
         """
-        self._taking, member_id = new, self._membership.member_id
+        self._starting_partitions, member_id = new, self._membership.member_id
         try:
-            await self._commits.fetch(new)
-            committed = {} if self._settings.commit == "none" else self._commits.committed
+            await self._committer.fetch(new)
+            committed = {} if self._settings.commit == "none" else self._committer.committed
             starts = await starting_offsets(self._router, self._settings, committed, new, self._ends)
             new = {key: new[key] for key in sorted(starts)}
             if self._settings.commit != "none" and self._membership.member_id == member_id:
                 # The starting offset is committed now, so that all members that read the partition later use the same
                 # one.
-                raise_first(await self._commits.commit(starts))
-                starts = {key: self._commits.committed.get(key, start) for key, start in starts.items()}
+                raise_first_rejection(await self._committer.commit(starts))
+                starts = {key: self._committer.committed.get(key, start) for key, start in starts.items()}
                 if self._settings.commit == "after":
                     await self._commit_regained(new)
-            if not new.items() <= self._wanted.items() or self._membership.member_id != member_id:
+            if not new.items() <= self._target_assignment.items() or self._membership.member_id != member_id:
                 self._due.set()
                 return  # some partitions were revoked in the meantime, so check again
             if not self._membership.is_valid:
@@ -563,27 +580,29 @@ class GroupConsumer:
             if self._settings.commit == "none":
                 self._ends = None  # partitions that are assigned later were read by other members until then
             for key in new:
-                self._begin(key, new[key], starts[key])
+                self._start_reading_partition(key, new[key], starts[key])
         finally:
-            taking = self._taking
-            self._taking = {}
-            if not taking.items() <= self._wanted.items():
+            taking = self._starting_partitions
+            self._starting_partitions = {}
+            if not taking.items() <= self._target_assignment.items():
                 self._membership.confirm()  # heartbeats since then have reported all of `taking` as read
         try:
             await run_callback(self._settings.on_assigned, list(new))
         except RaftmqError:
-            await self._remove(new)  # after a retriable error, assign them and run the callback again
+            await self._remove_partitions(new)  # after a retriable error, assign them and run the callback again
             raise
-        self._turn += [self._owned[key] for key in new]  # their records are returned only from here on
+        self._round_robin_order += [
+            self._owned_partitions[key] for key in new
+        ]  # their records are returned only from here on
         self._changed.set()
         self._due.set()  # leaderless partitions may still have to be started
 
     def _previous_ownership(self, key: Partition, topic_id: int) -> OwnedPartition | None:
         """Return the state in which this consumer lost a partition, unless an offset was committed or reset since."""
-        former = self._left.get(key)
+        former = self._formerly_owned.get(key)
         if former is None or self._settings.commit not in ("after", "none") or former.topic_id != topic_id:
             return None
-        return former if former.committed == self._commits.committed.get(key, -1) else None
+        return former if former.committed == self._committer.committed.get(key, -1) else None
 
     async def _commit_regained(self, new: Assignment) -> None:
         """Commit the records that this consumer processed, but could not commit, before it lost partitions of `new`."""
@@ -591,12 +610,12 @@ class GroupConsumer:
             (former, former.settled) for key in new if (former := self._previous_ownership(key, new[key])) is not None
         ]
         with contextlib.suppress(RaftmqError):  # the commit is tried again in the background
-            await self._commits.commit({former.key: offset for former, offset in regained})
+            await self._committer.commit({former.key: offset for former, offset in regained})
         for former, offset in regained:
-            if self._commits.committed.get(former.key) == offset:
+            if self._committer.committed.get(former.key) == offset:
                 former.committed = offset
 
-    def _begin(self, key: Partition, topic_id: int, start: int) -> None:
+    def _start_reading_partition(self, key: Partition, topic_id: int, start: int) -> None:
         """Start reading a partition at `start`. If this consumer had the partition earlier, skip the records that it
         processed then.
 
@@ -604,13 +623,19 @@ class GroupConsumer:
         If another offset was committed or reset in the meantime, only that offset is used.
         """
         former = self._previous_ownership(key, topic_id)
-        self._left.pop(key, None)
+        self._formerly_owned.pop(key, None)
         if former is not None:
             start = max(start, former.settled)
         fetcher = PartitionFetcher(
-            *key, self._router, self._fetch, start=start, end=None, on_change=self._changed.set, topic_id=topic_id
+            *key,
+            self._router,
+            self._fetch_settings,
+            start=start,
+            end=None,
+            on_change=self._changed.set,
+            topic_id=topic_id,
         )
-        self._owned[key] = OwnedPartition(key, fetcher, start, topic_id, former=former)
+        self._owned_partitions[key] = OwnedPartition(key, fetcher, start, topic_id, former=former)
         fetcher.start()
 
     # -- commits ---------------------------------------------------------------------------------------------------
@@ -619,10 +644,10 @@ class GroupConsumer:
         """Commit the offsets of the processed records every ``commit_interval_ms``."""
 
         def processed_offsets() -> dict[Partition, int]:
-            return {key: owned.settled for key, owned in self._owned.items() if not owned.is_leaving}
+            return {key: owned.settled for key, owned in self._owned_partitions.items() if not owned.is_leaving}
 
         try:
-            await self._commits.run_auto_commit(processed_offsets, self._settings.commit_interval_ms)
+            await self._committer.run_auto_commit(processed_offsets, self._settings.commit_interval_ms)
         except RaftmqError as error:
             self._fail(error)
 
@@ -632,22 +657,22 @@ class GroupConsumer:
         """Begin tracking consumed records, including the current one, for a transaction. They count as processed only
         when it commits.
         """
-        self._affinity.check()
+        self._loop_affinity.check()
         if self._settings.commit not in ("after", "manual"):
             text = f'commit="{self._settings.commit}" cannot be used with transactions: remove it'
             raise InvalidArgument(text, field="consumer")
         if self._transaction_reads is not None:
             raise PreconditionFailed("this consumer is already in use by another open transaction")
         self._transaction_reads = TransactionReads()
-        if self._hand is not None:
-            self._transaction_reads.add(self._hand, self._after_hand)
+        if self._processing_partition is not None:
+            self._transaction_reads.add(self._processing_partition, self._processing_end_offset)
 
-    async def _commit_in(self, transaction: types_pb2.Transaction) -> None:
+    async def _commit_in_transaction(self, transaction: types_pb2.Transaction) -> None:
         """Add the consumed offsets to the transaction. If this raises, as with StaleMember, the caller must abort."""
         assert self._transaction_reads is not None
         self._transaction_reads.check()
         if self._transaction_reads.ends:
-            await self._commits.commit_in(transaction, self._transaction_reads.ends)
+            await self._committer.commit_in_transaction(transaction, self._transaction_reads.ends)
             # Any member that has fetched the committed offsets in the meantime, including this one, starts before these
             # records. From now on, the coordinator withholds the offsets until the transaction ends.
             self._transaction_reads.check()
@@ -660,10 +685,10 @@ class GroupConsumer:
         self._transaction_reads = None
         assert reads is not None
         if is_committed:
-            self._commits.committed.update(reads.ends)
+            self._committer.committed.update(reads.ends)
             self._mark_processed()
         else:
-            self._hand = None
+            self._processing_partition = None
             self._due.set()
         reads.end(is_committed=is_committed)
-        self._hand_free.set()
+        self._processing_done.set()

@@ -15,15 +15,15 @@ from raftmq.client._consume.commits import (
     GroupSettings,
     GroupStart,
     RebalanceCallback,
-    commit_for_readers,
-    commit_outside,
-    raise_first,
+    commit_on_behalf_of_members,
+    commit_without_joining,
+    raise_first_rejection,
 )
 from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
+from raftmq.client._consume.membership import CoordinatorClient, MemberSettings, Partition
 from raftmq.client._instrumentation import traced_class
 from raftmq.client._net.protobuf_conversion import in_range, to_timestamp, unknown_option_error, validating_constructor
-from raftmq.client._net.router import ClientPart, Router
+from raftmq.client._net.router import AdminApiBase, Router
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write
 from raftmq.client.types import Isolation
@@ -103,7 +103,7 @@ def group_consumer(
     router: Router, topics: tuple[str, ...], group: str, **options: Unpack[GroupOptions]
 ) -> GroupConsumer:
     """Validate the options, and create a group consumer. See `Client.group_consumer`."""
-    _expect_known(options)
+    _reject_unknown_options(options)
     if not topics:
         raise InvalidArgument("must name at least one topic", field="topic")
     commit = options.get("commit", "after")
@@ -144,10 +144,10 @@ def group_consumer(
         on_lost=options.get("on_lost"),
     )
     kind = traced_class(GroupConsumer)
-    return kind(topics, router, CoordinatorCalls(router, group), FetchSettings(**fetch), member, settings)
+    return kind(topics, router, CoordinatorClient(router, group), FetchSettings(**fetch), member, settings)
 
 
-def _expect_known(options: Mapping[str, object]) -> None:
+def _reject_unknown_options(options: Mapping[str, object]) -> None:
     """Reject unknown options with InvalidArgument.
 
     If a misspelt ``commit`` were ignored, records could be committed without being processed.
@@ -247,7 +247,7 @@ class OffsetReset:
     after: int
 
 
-class Groups(ClientPart):
+class Groups(AdminApiBase):
     """Manages consumer groups and their offsets, as ``client.groups``."""
 
     async def list(self, *, timeout_ms: int = TIMEOUT_MS) -> tuple[GroupSummary, ...]:
@@ -262,7 +262,7 @@ class Groups(ClientPart):
     async def describe(self, group: str, *, lag: bool = True, timeout_ms: int = TIMEOUT_MS) -> GroupDescription:
         """Describe a consumer group's members, its partitions, and the lag of each partition. Raises UnknownGroup."""
         request = validating_constructor(groups_pb2.DescribeConsumerGroupRequest)(group=group, without_lag=not lag)
-        calls = CoordinatorCalls(self._router, group)
+        calls = CoordinatorClient(self._router, group)
         response = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
         return _to_group_description(response)
 
@@ -279,7 +279,7 @@ class Groups(ClientPart):
         request = validating_constructor(groups_pb2.FetchOffsetsRequest)(
             group=group, despite_transactions=despite_transactions
         )
-        calls = CoordinatorCalls(self._router, group)
+        calls = CoordinatorClient(self._router, group)
         response = await calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=timeout_ms)
         return {
             (committed.topic, committed.partition): CommittedOffset(
@@ -313,8 +313,8 @@ class Groups(ClientPart):
         independently: the first error is raised and lists all rejected partitions in ``metadata["refused"]``, as in
         "orders/0 orders/3", and the others are committed.
         """
-        commit = commit_for_readers if beside_members else commit_outside
-        raise_first(await commit(CoordinatorCalls(self._router, group), offsets, metadata, timeout_ms))
+        commit = commit_on_behalf_of_members if beside_members else commit_without_joining
+        raise_first_rejection(await commit(CoordinatorClient(self._router, group), offsets, metadata, timeout_ms))
 
     async def reset(
         self,
@@ -362,7 +362,7 @@ class Groups(ClientPart):
             request.latest = True
         else:
             raise InvalidArgument(f'to must be "earliest", "latest", an offset or a time, not {to!r}', field="to")
-        calls = CoordinatorCalls(self._router, group)
+        calls = CoordinatorClient(self._router, group)
         judge = may_retry_read if shift is None else may_retry_write
         response = await calls.call(rpc_methods.RESET_OFFSETS, request, timeout_ms=timeout_ms, judge=judge)
         return tuple(
@@ -375,7 +375,7 @@ class Groups(ClientPart):
         UnknownGroup.
         """
         request = validating_constructor(groups_pb2.DeleteConsumerGroupRequest)(group=group)
-        await self._forget(group, rpc_methods.DELETE_CONSUMER_GROUP, request, timeout_ms)
+        await self._send_delete_request(group, rpc_methods.DELETE_CONSUMER_GROUP, request, timeout_ms)
 
     async def delete_offsets(
         self, group: str, topic: str, partitions: Sequence[int] = (), *, timeout_ms: int = TIMEOUT_MS
@@ -387,12 +387,12 @@ class Groups(ClientPart):
         request = validating_constructor(groups_pb2.DeleteOffsetsRequest)(
             group=group, topic=validating_constructor(groups_pb2.TopicPartitions)(topic=topic, partitions=partitions)
         )
-        await self._forget(group, rpc_methods.DELETE_OFFSETS, request, timeout_ms)
+        await self._send_delete_request(group, rpc_methods.DELETE_OFFSETS, request, timeout_ms)
 
-    async def _forget(self, group: str, method: AnyMethod, request: Any, timeout_ms: int) -> None:
+    async def _send_delete_request(self, group: str, method: AnyMethod, request: Any, timeout_ms: int) -> None:
         doubt = OutcomeTracker()
         try:
-            await CoordinatorCalls(self._router, group).call(method, request, timeout_ms=timeout_ms, doubt=doubt)
+            await CoordinatorClient(self._router, group).call(method, request, timeout_ms=timeout_ms, doubt=doubt)
         except UnknownGroup:
             if not doubt.is_there:
                 raise  # otherwise an earlier attempt deleted it, but its response was lost
@@ -401,7 +401,12 @@ class Groups(ClientPart):
 def _to_group_description(response: groups_pb2.DescribeConsumerGroupResponse) -> GroupDescription:
     names = {number: name for name, number in _ASSIGNORS.items()}
     members = tuple(
-        from_message(GroupMemberDescription, wire, assigned=_pairs(wire.assigned), revoking=_pairs(wire.revoking))
+        from_message(
+            GroupMemberDescription,
+            wire,
+            assigned=_topic_partition_pairs(wire.assigned),
+            revoking=_topic_partition_pairs(wire.revoking),
+        )
         for wire in response.members
     )
     partitions = tuple(
@@ -423,5 +428,5 @@ def _to_group_description(response: groups_pb2.DescribeConsumerGroupResponse) ->
     return GroupDescription(response.group, response.group_epoch, assignor, members, partitions, coordinator)
 
 
-def _pairs(topics: Sequence[groups_pb2.TopicPartitions]) -> tuple[Partition, ...]:
+def _topic_partition_pairs(topics: Sequence[groups_pb2.TopicPartitions]) -> tuple[Partition, ...]:
     return tuple((topic.topic, number) for topic in topics for number in topic.partitions)

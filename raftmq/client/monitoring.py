@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import ClientPart
+from raftmq.client._net.router import AdminApiBase
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import rpc_methods
 from raftmq.errors import RaftmqError
@@ -84,7 +84,7 @@ class TopicSize:
     remote_bytes: int
 
 
-class Monitoring(ClientPart):
+class Monitoring(AdminApiBase):
     """Diagnoses problems, and traces and searches records, as ``client.monitoring``.
 
     All methods only read, and are retried on other nodes after retriable errors.
@@ -119,12 +119,14 @@ class Monitoring(ClientPart):
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:
         response: monitoring_pb2.ExplainResponse = await self._read(rpc_methods.EXPLAIN, request, TIMEOUT_MS)
         if response.is_cut_off:
-            response = await self._ask_majority(request) or response
+            response = await self._explain_from_majority_side(request) or response
         level = monitoring_pb2.HealthLevel.Name(response.level).removeprefix("HEALTH_LEVEL_").lower()
         steps = tuple(NextStep(step.text, step.command) for step in response.steps)
         return Explanation(level, response.cause, tuple(response.evidence), steps)
 
-    async def _ask_majority(self, request: monitoring_pb2.ExplainRequest) -> monitoring_pb2.ExplainResponse | None:
+    async def _explain_from_majority_side(
+        self, request: monitoring_pb2.ExplainRequest
+    ) -> monitoring_pb2.ExplainResponse | None:
         """Return the explanation of a node that is not cut off, if one responds."""
         calls = [
             asyncio.create_task(channel.call(rpc_methods.EXPLAIN, request, timeout_ms=_OTHER_NODES_MS))
@@ -193,11 +195,11 @@ class Monitoring(ClientPart):
         response: monitoring_pb2.SearchRecordsResponse = await self._read(
             rpc_methods.SEARCH_RECORDS, request, TIMEOUT_MS
         )
-        records = tuple(_record(topic, match) for match in response.records)
+        records = tuple(_to_consumed_record(topic, match) for match in response.records)
         return SearchResult(records, response.searched, response.is_partial)
 
 
-def _record(topic: str, match: monitoring_pb2.FoundRecord) -> ConsumedRecord:
+def _to_consumed_record(topic: str, match: monitoring_pb2.FoundRecord) -> ConsumedRecord:
     stored = match.record
     record = match.record.record
     return ConsumedRecord(

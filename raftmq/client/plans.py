@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import ClientPart
+from raftmq.client._net.router import AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.v1 import plans_pb2
 
@@ -24,7 +24,7 @@ class Plan:
     expires_in_ms: int
 
 
-class Plans(ClientPart):
+class Plans(AdminApiBase):
     """Previews changes as plans and applies them, as ``client.plans``."""
 
     async def make(self, /, **change: Any) -> Plan:

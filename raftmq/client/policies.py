@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.errors import InvalidArgument
@@ -28,7 +28,7 @@ class PolicyDescription:
     operator: bool
 
 
-class Policies(ClientPart):
+class Policies(AdminApiBase):
     """Manages policies, as ``client.policies``."""
 
     async def set(

@@ -20,7 +20,7 @@ from raftmq.client._produce.accumulator import (
     ProducerSettings,
 )
 from raftmq.client._produce.record_encoding import RECORD_BYTES, check_are_records, encode, encode_batch
-from raftmq.client._produce.sender import Identities, PartitionSender, ProducerIdManager
+from raftmq.client._produce.sender import PartitionSender, ProducerIdManager, ProducerIdSource
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.protobuf_wire import encode_headers, encode_with_headers, encoded_size
@@ -54,34 +54,35 @@ class Producer:
         settings: ProducerSettings,
         *,
         buffer_bytes: int,
-        identities: Identities | None = None,
+        identities: ProducerIdSource | None = None,
     ) -> None:
         self.topic = topic
         self._router = router
         self._settings = settings
-        self._identities = identities or ProducerIdManager(router, settings)
-        self._budget = BufferBudget(buffer_bytes)
+        self._producer_id_source = identities or ProducerIdManager(router, settings)
+        self._buffer_budget = BufferBudget(buffer_bytes)
         self._senders: dict[int, PartitionSender] = {}
         self._partitions = 0
-        self._image = router.metadata.image
-        self._topics: dict[str, TopicDescription] = {}
-        """The topics of `_image` when they were last read. A newer mapping may have other limits or partitions."""
+        self._cluster_image = router.metadata.image
+        self._last_seen_topics: dict[str, TopicDescription] = {}
+        """The topics of `_cluster_image` when they were last read. A newer mapping may have other limits or partitions.
+        """
         self._topic: TopicDescription | None = None
         self._max_record_bytes = 0
         self._max_batch_bytes = 0
         self._needs_keys = False
-        self._sticky = -1
+        self._sticky_partition = -1
         """The partition for records without a key until its batch is full, or -1 if none is chosen yet."""
         self._bytes_since_yield = 0
         """The bytes of records enqueued since `enqueue` last yielded to other tasks."""
-        self._confirmed_at = 0.0
+        self._topic_confirmed_at = 0.0
         """The event loop time at which the last stored batch was begun, or the partition count was asked for."""
-        self._confirming = asyncio.Lock()
-        self._unconfirmed = 0
-        """The calls that hold or wait for `_confirming`. Later ones must queue behind them, to keep the order."""
-        self._logged_at = -inf
+        self._topic_check_lock = asyncio.Lock()
+        self._topic_check_waiters = 0
+        """The calls that hold or wait for `_topic_check_lock`. Later ones must queue behind them, to keep the order."""
+        self._failure_logged_at = -inf
         self._open = False
-        self._affinity = LoopAffinity("the producer")
+        self._loop_affinity = LoopAffinity("the producer")
 
     # -- one record
 
@@ -156,11 +157,11 @@ class Producer:
         data, size, timestamp = self._encode_one(
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
-        if self._unconfirmed or (key is not None and partition is None and self._is_outdated()):
-            receipt = await self._append_confirmed(data, size, timestamp, priority, key, partition)
+        if self._topic_check_waiters or (key is not None and partition is None and self._is_topic_check_due()):
+            receipt = await self._append_after_topic_check(data, size, timestamp, priority, key, partition)
         else:
-            if not self._budget.try_take(size):
-                await self._budget.take(size)
+            if not self._buffer_budget.try_take(size):
+                await self._buffer_budget.take(size)
             receipt = self._append(data, size, timestamp, priority, key, partition)
         self._bytes_since_yield += size
         if self._bytes_since_yield + size > self._max_batch_bytes:
@@ -192,11 +193,13 @@ class Producer:
         data, size, timestamp = self._encode_one(
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
-        if not self._budget.try_take(size):
-            raise Overloaded(f"the producer's buffer of {self._budget.limit} bytes is full", field="buffer_bytes")
+        if not self._buffer_budget.try_take(size):
+            raise Overloaded(
+                f"the producer's buffer of {self._buffer_budget.limit} bytes is full", field="buffer_bytes"
+            )
         return self._append(data, size, timestamp, priority, key, partition)
 
-    def _check(
+    def _validate_record(
         self, value: bytes | None, key: bytes | None, partition: int | None, headers: Headers, timestamp_ms: int | None
     ) -> None:
         """Validate a record without queuing it, raising the errors that `enqueue` raises immediately. This is
@@ -210,7 +213,7 @@ class Producer:
             return  # the common case
         size = encode(NewRecord(value, key, headers, timestamp_ms), self._router.metadata.clock).size
         topic = self._router.metadata.image.topics.get(self.topic) or self._topic
-        if topic is not None and size > (most := self._record_bytes(topic)):
+        if topic is not None and size > (most := self._record_size_limit(topic)):
             raise _too_large_error(size, most)
         if topic is not None and partition is not None and not 0 <= partition < len(topic.partitions):
             raise self._unknown_partition_error(len(topic.partitions))
@@ -232,7 +235,7 @@ class Producer:
         which appends the batch only at exactly that offset; otherwise the future raises UnexpectedOffset. Raises the
         errors of `enqueue`.
         """
-        await self._wait_for_unconfirmed()
+        await self._wait_for_topic_check()
         self._check_open()
         self._refresh_topic()
         check_are_records(records)
@@ -256,12 +259,12 @@ class Producer:
             for record in records:
                 batch.add(self._encode(record))
         batch.seal()
-        await self._budget.take(batch.size)
+        await self._buffer_budget.take(batch.size)
         try:
             self._check_open()
             sender.raise_if_dead()
         except BaseException:
-            self._budget.release(batch.size)
+            self._buffer_budget.release(batch.size)
             raise
         sender.append_batch(batch)
         return whole
@@ -271,20 +274,20 @@ class Producer:
     @property
     def buffered_bytes(self) -> int:
         """The bytes of records that are not yet acknowledged or failed. This is at most ``buffer_bytes``."""
-        return self._budget.used
+        return self._buffer_budget.used
 
     async def flush(self) -> None:
         """Send all batches immediately, and wait until every record queued so far is acknowledged or has failed.
 
         Errors of records are raised by their receipts, not by this method.
         """
-        await self._wait_for_unconfirmed()
+        await self._wait_for_topic_check()
         waiting: list[asyncio.Future[None]] = []
         for _, sender in sorted(self._senders.items()):
             sender.seal()
             waiting += [batch.finished for batch in sender.unfinished_batches()]
         if waiting:
-            self._affinity.check()
+            self._loop_affinity.check()
             await asyncio.wait(waiting)
 
     async def close(self) -> None:
@@ -294,15 +297,15 @@ class Producer:
         """
         try:
             try:
-                await self._wait_for_unconfirmed()
+                await self._wait_for_topic_check()
             finally:
                 self._open = False
-                self._budget.close()
+                self._buffer_budget.close()
             await self.flush()
         finally:
             for _, sender in sorted(self._senders.items()):
                 await sender.stop()
-            await self._identities.close()
+            await self._producer_id_source.close()
 
     async def __aenter__(self) -> Self:
         topic = await self._router.metadata.topic(self.topic)
@@ -310,8 +313,8 @@ class Producer:
         records = min(self._settings.max_batch_records, topic.max_depth_records or 2**31)
         self._settings = replace(self._settings, max_batch_records=records)
         self._apply_topic_limits(topic)
-        self._affinity.bind_to_running_loop()
-        self._confirmed_at = asyncio.get_running_loop().time()
+        self._loop_affinity.bind_to_running_loop()
+        self._topic_confirmed_at = asyncio.get_running_loop().time()
         self._open = True
         return self
 
@@ -320,13 +323,13 @@ class Producer:
 
     # -- inside
 
-    def _capture_context(self) -> object:
+    def _capture_trace_context(self) -> object:
         """Capture the caller's tracing context for a record that is enqueued later. Without tracing, this returns
         None.
         """
         return None
 
-    def _enqueue_in(
+    def _enqueue_in_trace_context(
         self, _: object, /, *record: Any, **schedule: Any
     ) -> Coroutine[Any, Any, asyncio.Future[RecordReceipt]]:
         """Enqueue a record on behalf of another thread. The traced subclass uses that thread's captured tracing
@@ -334,31 +337,34 @@ class Producer:
         """
         return self.enqueue(*record, **schedule)
 
-    def _is_outdated(self) -> bool:
-        return not self._budget.used and asyncio.get_running_loop().time() > self._confirmed_at + TOPIC_AGE_MAX_S
+    def _is_topic_check_due(self) -> bool:
+        return (
+            not self._buffer_budget.used
+            and asyncio.get_running_loop().time() > self._topic_confirmed_at + TOPIC_AGE_MAX_S
+        )
 
-    async def _append_confirmed(
+    async def _append_after_topic_check(
         self, data: bytes, size: int, timestamp_ms: int, priority: int, key: bytes | None, partition: int | None
     ) -> asyncio.Future[RecordReceipt]:
         """Append a record once the partition count is current, so that its key does not go to the partition that it
         had before the topic changed. If no node answers soon, the old count stands.
         """
-        self._unconfirmed += 1
+        self._topic_check_waiters += 1
         try:
-            async with self._confirming:
-                if self._is_outdated():
-                    await self._router.confirm_topic(self.topic, CONFIRM_MS)
-                    self._confirmed_at = asyncio.get_running_loop().time()
-                if self._budget.try_take(size):
+            async with self._topic_check_lock:
+                if self._is_topic_check_due():
+                    await self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
+                    self._topic_confirmed_at = asyncio.get_running_loop().time()
+                if self._buffer_budget.try_take(size):
                     return self._append(data, size, timestamp_ms, priority, key, partition)
         finally:
-            self._unconfirmed -= 1
-        await self._budget.take(size)
+            self._topic_check_waiters -= 1
+        await self._buffer_budget.take(size)
         return self._append(data, size, timestamp_ms, priority, key, partition)
 
-    async def _wait_for_unconfirmed(self) -> None:
-        if self._unconfirmed:
-            async with self._confirming:
+    async def _wait_for_topic_check(self) -> None:
+        if self._topic_check_waiters:
+            async with self._topic_check_lock:
                 pass
 
     def _append_plain(
@@ -369,16 +375,16 @@ class Producer:
         Returns None if the record must take the slow path, which validates everything and opens batches.
         """
         if (
-            not self._budget.used  # no batch is open
+            not self._buffer_budget.used  # no batch is open
             or not self._open
-            or self._unconfirmed
+            or self._topic_check_waiters
             or (key is not None and type(key) is not bytes)
-            or self._image.topics is not self._topics
-            or self._affinity.is_elsewhere()
+            or self._cluster_image.topics is not self._last_seen_topics
+            or self._loop_affinity.is_outside_loop()
         ):
             return None
         if partition is None:
-            partition = self._sticky if key is None else partition_for_key(key, self._partitions)
+            partition = self._sticky_partition if key is None else partition_for_key(key, self._partitions)
         elif key is None and self._needs_keys:
             return None
         sender = self._senders.get(partition)
@@ -387,7 +393,7 @@ class Producer:
         size = encoded_size(None if key is None else len(key), len(value)) + RECORD_BYTES
         if self._bytes_since_yield + 2 * size > self._max_batch_bytes:
             return None  # the slow path yields after this record
-        receipt = sender.append_plain(value, key, size, self._budget)
+        receipt = sender.append_plain(value, key, size, self._buffer_budget)
         if receipt is not None:
             self._bytes_since_yield += size
         return receipt
@@ -397,9 +403,9 @@ class Producer:
     ) -> asyncio.Future[RecordReceipt]:
         """Append a record whose buffer space is already reserved. An error releases the space."""
         try:
-            if not self._open or self._affinity.is_elsewhere():
+            if not self._open or self._loop_affinity.is_outside_loop():
                 self._check_open()
-            if self._image.topics is not self._topics:
+            if self._cluster_image.topics is not self._last_seen_topics:
                 self._refresh_topic()
             if partition is None:
                 partition = self._keyless_partition() if key is None else partition_for_key(key, self._partitions)
@@ -410,7 +416,7 @@ class Producer:
                 sender = self._sender(partition)
             return sender.append(data, size, timestamp_ms, priority)
         except BaseException:
-            self._budget.release(size)
+            self._buffer_budget.release(size)
             raise
 
     def _encode_one(
@@ -465,18 +471,18 @@ class Producer:
 
     def rotate_partition(self) -> None:
         """Send the following records without a key to the next partition, without waiting for the batch to fill."""
-        if self._sticky >= 0:
-            self._sticky = self._next_sticky(self._sticky)
+        if self._sticky_partition >= 0:
+            self._sticky_partition = self._next_sticky_partition(self._sticky_partition)
 
     def _keyless_partition(self) -> int:
         """Return the sticky partition for records without a key. Raises KeyRequired for a compacted topic."""
         if self._needs_keys:
             raise KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
-        if not 0 <= self._sticky < self._partitions:
-            self._sticky = self._next_sticky(-1)
-        return self._sticky
+        if not 0 <= self._sticky_partition < self._partitions:
+            self._sticky_partition = self._next_sticky_partition(-1)
+        return self._sticky_partition
 
-    def _next_sticky(self, present: int) -> int:
+    def _next_sticky_partition(self, present: int) -> int:
         """Return the next partition for records without a key, in round-robin order after `present`.
 
         Partitions without a leader are skipped, unless none has a leader.
@@ -495,7 +501,7 @@ class Producer:
                 partition,
                 self._router,
                 self._settings,
-                self._identities,
+                self._producer_id_source,
                 on_sealed=self._on_batch_sealed,
                 on_finished=self._on_batch_finished,
             )
@@ -508,47 +514,47 @@ class Producer:
         most = self._settings.max_batch_bytes
         self._topic = topic
         self._partitions = len(topic.partitions)
-        self._max_record_bytes = self._record_bytes(topic)
+        self._max_record_bytes = self._record_size_limit(topic)
         self._max_batch_bytes = min(most, self._max_record_bytes)
         self._needs_keys = not topic.deletes
         if self._needs_keys:
-            self._sticky = -1  # so that records without a key take the slow path
+            self._sticky_partition = -1  # so that records without a key take the slow path
         for _, sender in sorted(self._senders.items()):
             sender.max_batch_bytes = self._max_batch_bytes
 
-    def _record_bytes(self, topic: TopicDescription) -> int:
+    def _record_size_limit(self, topic: TopicDescription) -> int:
         """Return the maximum size of a record in bytes."""
         most = topic.max_batch_bytes
         return most - BATCH_HEADER_BYTES if most else self._settings.max_batch_bytes
 
     def _unknown_partition_error(self, partitions: int) -> UnknownPartition:
         """Return the error for a partition that is not known. If it was just added, a later attempt will find it."""
-        self._affinity.call_soon(self._router.metadata.refresh_soon)
+        self._loop_affinity.call_soon(self._router.metadata.refresh_soon)
         return UnknownPartition(f"{self.topic} has partitions 0 to {partitions - 1}", field="partition")
 
     def _refresh_topic(self) -> None:
         """Read the topic's metadata again: the topic may have been altered, or deleted and created again."""
-        self._topics = self._image.topics
-        topic = self._topics.get(self.topic)
+        self._last_seen_topics = self._cluster_image.topics
+        topic = self._last_seen_topics.get(self.topic)
         if topic is not None and topic is not self._topic:
             self._apply_topic_limits(topic)
 
     def _on_batch_sealed(self, partition: int) -> None:
-        if partition == self._sticky and self._partitions > 1:
-            self._sticky = self._next_sticky(partition)
+        if partition == self._sticky_partition and self._partitions > 1:
+            self._sticky_partition = self._next_sticky_partition(partition)
 
     def _on_batch_finished(self, batch: ProducerBatch) -> None:
-        self._budget.release(batch.size)
+        self._buffer_budget.release(batch.size)
         if batch.error is None:
-            self._confirmed_at = batch.created
-        elif batch.is_unawaited and batch.created > self._logged_at + 1:
-            self._logged_at = batch.created
+            self._topic_confirmed_at = batch.created
+        elif batch.is_unawaited and batch.created > self._failure_logged_at + 1:
+            self._failure_logged_at = batch.created
             _log.warning("%d records for %s have failed: %r", batch.count, self.topic, batch.error)
 
     def _check_open(self) -> None:
         if not self._open:
             raise RuntimeError("the producer is not open: use it inside `async with`")
-        self._affinity.check()
+        self._loop_affinity.check()
 
 
 def _too_large_error(size: int, most: int) -> MessageTooLarge:

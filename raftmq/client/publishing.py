@@ -24,7 +24,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.protobuf_conversion import validating_constructor
 from raftmq.client._net.router import Reply, Router
-from raftmq.client._produce.record_encoding import check_acks, to_record
+from raftmq.client._produce.record_encoding import check_acks, record_to_proto
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
 from raftmq.client.retry import Result, may_retry_read
@@ -44,7 +44,7 @@ def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
     """Return the record with the routing key added as a header, so that consumers can see it. The client must add it,
     because nodes store records unchanged.
     """
-    if not routing_key or not isinstance(record, NewRecord):  # `to_record` raises the error
+    if not routing_key or not isinstance(record, NewRecord):  # `record_to_proto` raises the error
         return record
     return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])
 
@@ -68,7 +68,7 @@ def raise_failure(published: Published) -> None:
     raise error
 
 
-class _Attempts:
+class _IdempotentRetrier:
     """Retries a request even if an earlier attempt may have been applied, which is safe because the broker deduplicates
     it by message id.
     """
@@ -92,9 +92,9 @@ class _Attempts:
         spent_ms = int((self._loop.time() - self._began) * 1000)
         left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
         request.timeout.FromMilliseconds(left_ms)
-        return await self._router.to_any(method, request, timeout_ms=left_ms, judge=lambda _: False)
+        return await self._router.send_to_any_node(method, request, timeout_ms=left_ms, judge=lambda _: False)
 
-    def note(self, error: RaftmqError) -> None:
+    def note_failure(self, error: RaftmqError) -> None:
         """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
         if error.outcome is not Outcome.NOT_APPLIED:
             self.outcome = Outcome.UNKNOWN
@@ -106,45 +106,45 @@ class _Attempts:
         return protobuf_conversion.receipt(wire, latency_us=latency_us, attempts=self._count)
 
 
-class _Publish:
+class _ExchangePublish:
     """Tracks one publish to an exchange across retries, and keeps the best result for each destination topic."""
 
-    def __init__(self, attempts: _Attempts, request: exchanges_pb2.PublishRequest) -> None:
-        self._attempts = attempts
+    def __init__(self, attempts: _IdempotentRetrier, request: exchanges_pb2.PublishRequest) -> None:
+        self._retrier = attempts
         self._request = request
-        self._topics: dict[str, TopicReceipt] = {}
-        self._answered = False
+        self._receipts_by_topic: dict[str, TopicReceipt] = {}
+        self._has_response = False
 
     async def run(self) -> Published:
         try:
-            await self._attempts.run_with_retries(self._attempt)
+            await self._retrier.run_with_retries(self._attempt)
         except RaftmqError:
-            if not self._answered:
+            if not self._has_response:
                 raise
-        for topic in self._topics.values():
+        for topic in self._receipts_by_topic.values():
             # If any attempt got no response, before or after the one that did, no topic's error may say NOT_APPLIED.
             if topic.error is not None and topic.error.outcome is Outcome.NOT_APPLIED:
-                topic.error.outcome = self._attempts.outcome
-        return Published(self._request.message_id, tuple(self._topics.values()))
+                topic.error.outcome = self._retrier.outcome
+        return Published(self._request.message_id, tuple(self._receipts_by_topic.values()))
 
     async def _attempt(self) -> None:
         """Make one attempt to publish. Raises the first retriable error."""
         try:
-            response = await self._attempts.send_once(rpc_methods.PUBLISH, self._request)
+            response = await self._retrier.send_once(rpc_methods.PUBLISH, self._request)
         except RaftmqError as error:
-            self._attempts.note(error)
+            self._retrier.note_failure(error)
             raise
-        self._answered = True
+        self._has_response = True
         for result in response.results:
-            before = self._topics.get(result.topic)
+            before = self._receipts_by_topic.get(result.topic)
             if before is None or before.error is not None:
-                self._topics[result.topic] = self._receipt(result, before)
-        for topic in self._topics.values():
+                self._receipts_by_topic[result.topic] = self._to_topic_receipt(result, before)
+        for topic in self._receipts_by_topic.values():
             if topic.error is not None and topic.error.retriable:
                 raise topic.error
 
-    def _receipt(self, result: exchanges_pb2.TopicResult, before: TopicReceipt | None) -> TopicReceipt:
-        receipts = tuple(self._attempts.receipt(part.receipt) for part in result.partitions if part.HasField("receipt"))
+    def _to_topic_receipt(self, result: exchanges_pb2.TopicResult, before: TopicReceipt | None) -> TopicReceipt:
+        receipts = tuple(self._retrier.receipt(part.receipt) for part in result.partitions if part.HasField("receipt"))
         if not result.HasField("error"):
             return TopicReceipt(result.topic, receipts, None)
         error = grpc_status.from_message(result.error)
@@ -196,10 +196,10 @@ class Requester:
         # Read from the current end of the topic, which is determined before the first request is sent.
         self._consumer = Consumer(reply_to, client._router, _READING, partitions=None, start="latest", until=None)
         self._client = client
-        self._waiting: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
-        self._reading: asyncio.Task[None] | None = None
+        self._pending_replies: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
+        self._reply_reader_task: asyncio.Task[None] | None = None
         self._failure: RaftmqError | None = None
-        self._affinity = LoopAffinity("the requester")
+        self._loop_affinity = LoopAffinity("the requester")
 
     async def request(
         self,
@@ -222,15 +222,15 @@ class Requester:
         """
         if bool(topic) == bool(exchange):
             raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
-        self._affinity.check()
-        assert self._reading is not None
-        if self._reading.done():
+        self._loop_affinity.check()
+        assert self._reply_reader_task is not None
+        if self._reply_reader_task.done():
             raise self._closed_error()
         correlation_id = uuid4().hex
         reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
         record = NewRecord(value, key, [*with_context(headers), *reply_headers])
         reply: asyncio.Future[ConsumedRecord] = asyncio.get_running_loop().create_future()
-        self._waiting[correlation_id.encode()] = reply
+        self._pending_replies[correlation_id.encode()] = reply
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if topic:
@@ -251,31 +251,31 @@ class Requester:
                 f"no reply in topic {self.reply_to} within {timeout_ms} ms", outcome=Outcome.UNKNOWN
             ) from None
         finally:
-            del self._waiting[correlation_id.encode()]
+            del self._pending_replies[correlation_id.encode()]
             reply.cancel()
 
     async def __aenter__(self) -> Self:
         await self._consumer.__aenter__()
-        self._reading = asyncio.create_task(self._read(), name="raftmq-replies")
-        self._affinity.bind_to_running_loop()
+        self._reply_reader_task = asyncio.create_task(self._read(), name="raftmq-replies")
+        self._loop_affinity.bind_to_running_loop()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._reading is not None
-        self._reading.cancel()
-        await asyncio.wait({self._reading})
+        assert self._reply_reader_task is not None
+        self._reply_reader_task.cancel()
+        await asyncio.wait({self._reply_reader_task})
         await self._consumer.close()
 
     async def _read(self) -> None:
         try:
             async for record in self._consumer:
-                waiting = self._waiting.get(header(record, CORRELATION_ID) or b"")
+                waiting = self._pending_replies.get(header(record, CORRELATION_ID) or b"")
                 if waiting is not None and not waiting.done():
                     waiting.set_result(record)
         except RaftmqError as error:
             self._failure = error
         finally:
-            for waiting in self._waiting.values():
+            for waiting in self._pending_replies.values():
                 if not waiting.done():
                     waiting.set_exception(self._closed_error())
 
@@ -321,19 +321,19 @@ class PublishingClient:
         request = validating_constructor(broker_pb2.ProduceRequest)(
             topic=topic,
             partition=partition,
-            records=[to_record(record, self._router.metadata.clock) for record in records],
+            records=[record_to_proto(record, self._router.metadata.clock) for record in records],
             acks=acks.value,
             message_id=message_id,
         )
-        attempts = _Attempts(self._router, timeout_ms)
+        attempts = _IdempotentRetrier(self._router, timeout_ms)
         reason: RaftmqError | None = None
 
         async def attempt() -> tuple[BatchReceipt, ...]:
             nonlocal reason
             try:
-                receipts = _receipts(await attempts.send_once(rpc_methods.PRODUCE, request))
+                receipts = _receipts_or_raise(await attempts.send_once(rpc_methods.PRODUCE, request))
             except RaftmqError as error:
-                attempts.note(error)
+                attempts.note_failure(error)
                 reason = error if reason is None or not isinstance(error, DeadlineExceeded) else reason
                 raise
             return tuple(map(attempts.receipt, receipts))
@@ -420,13 +420,13 @@ class PublishingClient:
                 exchange=exchange,
                 routing_key=routing_key,
                 headers=wire_headers(headers),
-                records=[to_record(with_routing_key(record, routing_key), clock) for record in sent],
+                records=[record_to_proto(with_routing_key(record, routing_key), clock) for record in sent],
                 mandatory=mandatory,
                 acks=acks.value,
                 message_id=message_id or uuid4().hex,
                 min_metadata_version=self.exchanges.version,
             )
-            published = await _Publish(_Attempts(self._router, timeout_ms), request).run()
+            published = await _ExchangePublish(_IdempotentRetrier(self._router, timeout_ms), request).run()
             if raise_errors:
                 raise_failure(published)
         return published
@@ -471,7 +471,7 @@ class PublishingClient:
         return receipt
 
 
-def _receipts(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
+def _receipts_or_raise(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
     """Return the receipt of each partition, or raise the error of the first partition that rejected its records."""
     if not response.results:
         return [response.receipt]

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Self
 
 from raftmq.client._net.connection import CallSize
 from raftmq.client._net.event_loop import LoopAffinity
-from raftmq.client._net.protobuf_conversion import in_range, partitions_of
+from raftmq.client._net.protobuf_conversion import in_range, select_partition_numbers
 from raftmq.client._net.router import Router
 from raftmq.client._queue.acknowledgements import AckReceipt as AckReceipt
 from raftmq.client._queue.acknowledgements import Results, Settler, SettleResult, tokens_of
 from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAcknowledged
-from raftmq.client._queue.key_ordering import KeyRun, first_per_key
-from raftmq.client._queue.leases import Lease, LeasedDelivery, Leases
+from raftmq.client._queue.key_ordering import SameKeySequence, first_per_key
+from raftmq.client._queue.leases import Lease, LeasedDelivery, LeaseRenewer
 from raftmq.client._queue.prefetch import Demand
-from raftmq.client._queue.stop_limit import StopLimit
+from raftmq.client._queue.stop_limit import ShutdownTimeout
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, retry_while_throttled
@@ -102,33 +102,33 @@ class QueueWorker:
         self._settings = settings
         self._calls = ReceiveCalls(router, self, settings)
         self._ready: deque[QueueMessage] = deque()
-        self._runs: dict[KeyRun, None] = {}
+        self._same_key_sequences: dict[SameKeySequence, None] = {}
         """The key runs with messages that wait for an earlier one, and so are not in `_ready`."""
-        self._demand = Demand(settings.prefetch)
-        self._capacity = self._demand.most
+        self._prefetch_demand = Demand(settings.prefetch)
+        self._prefetch_slots_free = self._prefetch_demand.most
         # Invariant: free capacity + reserved capacity + messages held = the prefetch limit.
-        self._reserved = 0
+        self._prefetch_slots_reserved = 0
         self._changed = asyncio.Event()
         self._wants_messages = asyncio.Event()
-        self._polls: dict[int, asyncio.Task[None]] = {}
+        self._poll_tasks: dict[int, asyncio.Task[None]] = {}
         """The poll tasks, keyed by partition."""
-        self._waiting: set[asyncio.Task[int]] = set()
+        self._long_polls: set[asyncio.Task[int]] = set()
         """Polls that wait for new messages."""
-        self._releases: set[asyncio.Task[None]] = set()
+        self._release_tasks: set[asyncio.Task[None]] = set()
         self._settlers: dict[int, Settler] = {}
-        self._stop_limit = StopLimit()
-        self._unpolled: set[int] = set()
+        self._shutdown_timeout = ShutdownTimeout()
+        self._unpolled_partitions: set[int] = set()
         """The partitions that have not yet reported whether they have a message ready."""
         self._error: RaftmqError | None = None
         self._is_closing = False
-        self._has_warned = False
+        self._has_warned_abandoned = False
         """Whether the warning about messages that the application drops without settling them has been logged."""
-        self._affinity = LoopAffinity("the worker")
+        self._loop_affinity = LoopAffinity("the worker")
         self._loop: asyncio.AbstractEventLoop
-        self._leases: Leases
+        self._leases: LeaseRenewer
         self._lease_s = 0.0
-        self._idle: asyncio.Handle | None = None
-        self._idle_due = 0.0  # uvloop's handle has no time if the call is due immediately
+        self._idle_timer: asyncio.Handle | None = None
+        self._idle_check_at = 0.0  # uvloop's handle has no time if the call is due immediately
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -137,8 +137,8 @@ class QueueWorker:
 
     async def __anext__(self) -> QueueMessage:
         """Return the next message, waiting for as long as it takes."""
-        self._affinity.check()
-        self._demand.note_request(self._loop.time())
+        self._loop_affinity.check()
+        self._prefetch_demand.note_request(self._loop.time())
         messages = self._next_messages(1) or await self._wait_for_next()
         self._note_handed_out(messages)
         return messages[0]
@@ -148,14 +148,14 @@ class QueueWorker:
         now = self._loop.time()
         for message in messages:
             message.delivery.taken = now
-        self._demand.note_delivered(now)
-        self._wake()
+        self._prefetch_demand.note_delivered(now)
+        self._wake_pollers()
         self._schedule_idle_check()
 
     async def _wait_for_next(self) -> list[QueueMessage]:
         """Wait for the next message. Raises StopAsyncIteration once the worker closes."""
-        self._demand.asking += 1
-        self._wake()
+        self._prefetch_demand.asking += 1
+        self._wake_pollers()
         try:
             while not (messages := self._next_messages(1)):
                 if self._error is not None:
@@ -165,10 +165,10 @@ class QueueWorker:
                 self._changed.clear()
                 await self._changed.wait()
         except asyncio.CancelledError:
-            self._demand.leave(self._loop.time())
+            self._prefetch_demand.leave(self._loop.time())
             raise
         finally:
-            self._demand.asking -= 1
+            self._prefetch_demand.asking -= 1
         return messages
 
     def _next_messages(self, most: int) -> list[QueueMessage]:
@@ -189,7 +189,7 @@ class QueueWorker:
             if lasts and not (message._key_run and message._key_run.is_broken):
                 messages.append(message)
             else:
-                self._release([message])
+                self._release_messages([message])
         return messages
 
     def _make_available(self, message: QueueMessage) -> None:
@@ -198,11 +198,11 @@ class QueueWorker:
         self._changed.set()
         self._schedule_idle_check()
 
-    def _release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]:
+    def _release_messages(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]:
         """Release `messages` in the background; `close` waits for it."""
         task = asyncio.create_task(_release_all(messages))
-        self._releases.add(task)
-        task.add_done_callback(self._releases.discard)
+        self._release_tasks.add(task)
+        task.add_done_callback(self._release_tasks.discard)
         return task
 
     async def get(self, timeout_ms: int) -> QueueMessage | None:
@@ -218,12 +218,12 @@ class QueueWorker:
 
         Call this before `get` to take existing messages without waiting for new ones.
         """
-        self._affinity.check()
-        self._demand.leave(self._loop.time())
-        self._wake()
+        self._loop_affinity.check()
+        self._prefetch_demand.leave(self._loop.time())
+        self._wake_pollers()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
-                while self._unpolled and not (self._ready or self._error or self._is_closing):
+                while self._unpolled_partitions and not (self._ready or self._error or self._is_closing):
                     self._changed.clear()
                     await self._changed.wait()
 
@@ -245,10 +245,12 @@ class QueueWorker:
         letter. SystemExit instead releases the message and ends this call. An ``async def`` is cancelled if the
         message's lease is lost, or could not be extended for its whole length.
         """
-        self._affinity.check()
+        self._loop_affinity.check()
         in_range(1, 2**31 - 1, concurrency=concurrency)
-        self._capacity += self._demand.widen(concurrency * self._settings.key_run_max)
-        await MessageHandler(_WorkerSource(self), handle, concurrency).run(stop)
+        self._prefetch_slots_free += self._prefetch_demand.raise_prefetch_limit(
+            concurrency * self._settings.key_run_max
+        )
+        await MessageHandler(_WorkerMessageSource(self), handle, concurrency).run(stop)
 
     def _wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
         """Return the function that `run` calls for each message. A traced worker wraps `handle` in a span."""
@@ -281,28 +283,28 @@ class QueueWorker:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        with self._affinity.bind_while_opening():
+        with self._loop_affinity.bind_while_opening():
             chosen = self._settings.partitions
-            wanted = partitions_of(await self._router.metadata.topic(self.topic, chosen), chosen)
+            wanted = select_partition_numbers(await self._router.metadata.topic(self.topic, chosen), chosen)
         self._loop = asyncio.get_running_loop()
-        self._leases = Leases(self._settler, self._free_prefetch_slots, self._settings.lease_ms)
-        self._demand.leave(self._loop.time())
+        self._leases = LeaseRenewer(self._settler, self._free_prefetch_slots, self._settings.lease_ms)
+        self._prefetch_demand.leave(self._loop.time())
         self._start_polls(wanted)
         if self._settings.partitions is None:
             self._router.metadata.watchers.add(self._add_new_partitions)
         return self
 
     def _start_polls(self, partitions: Sequence[int]) -> None:
-        self._unpolled.update(partitions)
+        self._unpolled_partitions.update(partitions)
         for partition in partitions:
             name = f"raftmq-queue-{self.topic}-{partition}"
-            self._polls[partition] = asyncio.create_task(self._poll(partition), name=name)
+            self._poll_tasks[partition] = asyncio.create_task(self._poll(partition), name=name)
 
     def _add_new_partitions(self) -> None:
         """Start polling the partitions that were added to the topic after this worker was opened."""
         topic = self._router.metadata.image.topics.get(self.topic)
         if topic is not None:
-            self._start_polls(range(len(self._polls), len(topic.partitions)))
+            self._start_polls(range(len(self._poll_tasks), len(topic.partitions)))
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
@@ -315,22 +317,22 @@ class QueueWorker:
         self._is_closing = True
         self._router.metadata.watchers.discard(self._add_new_partitions)
         self._changed.set()
-        for poll in self._polls.values():
+        for poll in self._poll_tasks.values():
             poll.cancel()
-        if self._polls:
-            await asyncio.wait(self._polls.values())
-        if self._idle is not None:
-            self._idle.cancel()
-        for run in list(self._runs):
+        if self._poll_tasks:
+            await asyncio.wait(self._poll_tasks.values())
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        for run in list(self._same_key_sequences):
             run.end()
         back = list(self._ready)
         self._ready = deque()
-        with self._stop_limit.enforce():
-            await asyncio.gather(_release_all(back), *self._releases)
+        with self._shutdown_timeout.enforce():
+            await asyncio.gather(_release_all(back), *self._release_tasks)
             await asyncio.gather(*(settler.wait_until_drained() for settler in self._settlers.values()))
-        if self._polls:
+        if self._poll_tasks:
             await self._leases.close()
-        await self._calls.leave(self._polls, ENDING_MS)
+        await self._calls.leave(self._poll_tasks, ENDING_MS)
 
     # -- for messages ------------------------------------------------------------------------------------------------
 
@@ -339,7 +341,12 @@ class QueueWorker:
         settler = self._settlers.get(partition)
         if settler is None:
             settler = self._settlers[partition] = Settler(
-                self._router, self.topic, self.group, partition, self._settings.unavailable_timeout_ms, self._stop_limit
+                self._router,
+                self.topic,
+                self.group,
+                partition,
+                self._settings.unavailable_timeout_ms,
+                self._shutdown_timeout,
             )
         return settler
 
@@ -356,8 +363,8 @@ class QueueWorker:
                 self._loop.call_soon_threadsafe(self._abandon, delivery)
 
     def _abandon(self, delivery: LeasedDelivery) -> None:
-        if not self._is_closing and self._leases.abandon(delivery) and not self._has_warned:
-            self._has_warned = True
+        if not self._is_closing and self._leases.abandon(delivery) and not self._has_warned_abandoned:
+            self._has_warned_abandoned = True
             _log.warning(
                 "%s was dropped without being settled, and will be released when its lease time ends: settle each "
                 "message with ack, release, retry or park, or use `async with message`",
@@ -366,22 +373,25 @@ class QueueWorker:
 
     def _free_prefetch_slots(self, messages: int) -> None:
         """Make room in the prefetch buffer for this many more messages."""
-        self._capacity += messages
-        self._wake()
+        self._prefetch_slots_free += messages
+        self._wake_pollers()
 
-    def _wake(self) -> None:
+    def _wake_pollers(self) -> None:
         """Poll the partitions, if more messages are wanted."""
-        if not self._wants_messages.is_set() and self._is_due():
+        if not self._wants_messages.is_set() and self._is_fetch_due():
             self._wants_messages.set()
 
     # -- polling -----------------------------------------------------------------------------------------------------
 
     def _count_to_request(self) -> int:
         """Return how many more messages to request."""
-        return min(self._capacity, self._demand.count_to_fetch(len(self._ready) + self._reserved))
+        return min(
+            self._prefetch_slots_free,
+            self._prefetch_demand.count_to_fetch(len(self._ready) + self._prefetch_slots_reserved),
+        )
 
-    def _is_due(self) -> bool:
-        return self._demand.is_due(self._count_to_request(), len(self._ready) + self._reserved)
+    def _is_fetch_due(self) -> bool:
+        return self._prefetch_demand.is_due(self._count_to_request(), len(self._ready) + self._prefetch_slots_reserved)
 
     async def _poll(self, partition: int) -> None:
         """Poll a partition until the worker closes.
@@ -391,25 +401,28 @@ class QueueWorker:
         """
         try:
             while True:
-                self._unpolled.add(partition)
-                is_due = self._is_due()
+                self._unpolled_partitions.add(partition)
+                is_due = self._is_fetch_due()
                 while not is_due:
                     self._wants_messages.clear()
                     await self._wants_messages.wait()
                     is_due = (
                         self._count_to_request() > 0
                     )  # polls that were woken together may have reserved all capacity
-                count = max(1, min(self._count_to_request() // len(self._polls), self._demand.poll_max))
-                reserved = _Reservation(self, count)
+                count = max(
+                    1,
+                    min(self._count_to_request() // len(self._poll_tasks), self._prefetch_demand.max_messages_per_poll),
+                )
+                reserved = _PrefetchReservation(self, count)
                 try:
                     received = await self._receive(partition, count, reserved)
                 finally:
                     reserved.end()
                 if received < count:  # the partition has no more messages now
-                    self._has_none(partition)
+                    self._note_partition_empty(partition)
                 while received < count and self._count_to_request() > 0:
-                    count = max(1, self._count_to_request() // len(self._polls))
-                    received = await self._wait_at(partition, count)
+                    count = max(1, self._count_to_request() // len(self._poll_tasks))
+                    received = await self._long_poll(partition, count)
         except RaftmqError as error:
             self._error = error
         except Exception as error:  # noqa: BLE001 - a bug here must reach the program, which would wait forever
@@ -417,21 +430,21 @@ class QueueWorker:
             self._error.__cause__ = error
         self._changed.set()
 
-    def _reserve(self, messages: int) -> None:
-        self._reserved += messages
+    def _reserve_prefetch_slots(self, messages: int) -> None:
+        self._prefetch_slots_reserved += messages
         self._free_prefetch_slots(-messages)
 
-    def _has_none(self, partition: int) -> None:
-        self._unpolled.discard(partition)
+    def _note_partition_empty(self, partition: int) -> None:
+        self._unpolled_partitions.discard(partition)
         self._changed.set()
 
-    async def _wait_at(self, partition: int, count: int) -> int:
+    async def _long_poll(self, partition: int, count: int) -> int:
         """Long-poll a partition until messages arrive, and return their number.
 
         Returns 0 if the application no longer asks for any, so that other workers get the next messages.
         """
         poll = asyncio.create_task(self._receive(partition, count, None), name=f"raftmq-queue-wait-{partition}")
-        self._waiting.add(poll)
+        self._long_polls.add(poll)
         try:
             return await poll
         except asyncio.CancelledError:
@@ -440,38 +453,38 @@ class QueueWorker:
                 raise
             return 0
         finally:
-            self._waiting.discard(poll)
+            self._long_polls.discard(poll)
 
-    async def _receive(self, partition: int, count: int, reserved: _Reservation | None) -> int:
+    async def _receive(self, partition: int, count: int, reserved: _PrefetchReservation | None) -> int:
         """Send one Receive request to a partition, buffer the messages, and return their number.
 
         The request is a long poll unless prefetch capacity is `reserved` for it.
         """
         request = self._calls.request(partition, count, wait_ms=POLL_MS if reserved is None else 0)
         try:
-            messages = await self._poll_while_paused(request)
+            messages = await self._receive_retrying_if_paused(request)
         except asyncio.CancelledError:
-            await self._end(request)
+            await self._recover_cancelled_receive(request)
             raise
         if reserved is not None:
             reserved.end()
-        if surplus := self._add(messages):
-            await asyncio.shield(self._release(surplus))
+        if surplus := self._buffer_messages(messages):
+            await asyncio.shield(self._release_messages(surplus))
             if surplus[0].delivery.lease.is_suspect:  # another poll would only get it again
-                self._has_none(partition)
+                self._note_partition_empty(partition)
                 await self._leases.has_no_suspect.wait()
         return len(messages)
 
-    def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
+    def _buffer_messages(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
         """Add received messages to the prefetch buffer, and return those that do not fit, for the caller to release."""
         if not messages:
             return messages
-        fitting = self._capacity if self._demand.is_ahead else self._count_to_request()
+        fitting = self._prefetch_slots_free if self._prefetch_demand.is_prefetching else self._count_to_request()
         kept = messages if self._is_closing else messages[: max(0, fitting)]
-        self._capacity -= len(messages)
+        self._prefetch_slots_free -= len(messages)
         lease = messages[0].delivery.lease
         self._leases.start_renewing(map(_delivery_of, messages), lease)
-        if kept and lease.is_suspect and not self._leases.admit_suspect(kept[0].delivery):
+        if kept and lease.is_suspect and not self._leases.admit_crash_suspect(kept[0].delivery):
             return messages
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
         self._ready.extend(kept if self._settings.key_run_max == 1 else first_per_key(self, kept))
@@ -484,30 +497,30 @@ class QueueWorker:
         """Set a timer that requeues prefetched messages if the application does not ask for them soon, so that other
         consumers get them.
         """
-        due = self._demand.idle_at(self._lease_s)
-        if self._idle is not None:
-            if self._idle_due <= due:
+        due = self._prefetch_demand.idle_at(self._lease_s)
+        if self._idle_timer is not None:
+            if self._idle_check_at <= due:
                 return
-            self._idle.cancel()
-        self._idle_due = due
-        self._idle = self._loop.call_at(due, self._check_idle)
+            self._idle_timer.cancel()
+        self._idle_check_at = due
+        self._idle_timer = self._loop.call_at(due, self._requeue_if_idle)
 
-    def _check_idle(self) -> None:
-        self._idle = None
-        if self._demand.asking or self._is_closing:
+    def _requeue_if_idle(self) -> None:
+        self._idle_timer = None
+        if self._prefetch_demand.asking or self._is_closing:
             return
-        if self._demand.idle_at(self._lease_s) > self._loop.time():
+        if self._prefetch_demand.idle_at(self._lease_s) > self._loop.time():
             self._schedule_idle_check()
             return
-        self._demand.become_idle()
+        self._prefetch_demand.become_idle()
         back = list(self._ready)
         self._ready = deque()
         if back:
-            self._release(back)
-        for poll in self._waiting:
+            self._release_messages(back)
+        for poll in self._long_polls:
             poll.cancel()
 
-    async def _poll_while_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
+    async def _receive_retrying_if_paused(self, request: queue_pb2.ReceiveRequest) -> list[QueueMessage]:
         """Send a Receive request and return its messages. While the queue group is paused, keep retrying.
 
         A pause does not count towards ``unavailable_timeout_ms``. Retries reuse the attempt id, so they recover the
@@ -519,10 +532,10 @@ class QueueWorker:
                     lambda: self._calls.ask(request, may_retry_receive, self._settings.unavailable_timeout_ms)
                 )
             except QueuePaused as paused:
-                self._has_none(request.partition)
+                self._note_partition_empty(request.partition)
                 await asyncio.sleep(max(PAUSED_MS_MIN, paused.retry_after_ms) / 1000)
 
-    async def _end(self, request: queue_pb2.ReceiveRequest) -> None:
+    async def _recover_cancelled_receive(self, request: queue_pb2.ReceiveRequest) -> None:
         """Recover any messages that a cancelled Receive request has leased, so that they need not wait for the lease to
         expire.
 
@@ -536,8 +549,8 @@ class QueueWorker:
                 messages = await self._calls.ask(request, lambda error: isinstance(error, Unavailable), ENDING_MS)
         except (RaftmqError, TimeoutError):
             return  # the lease will expire
-        if surplus := self._add(messages):
-            self._release(surplus)
+        if surplus := self._buffer_messages(messages):
+            self._release_messages(surplus)
 
     if not TYPE_CHECKING:  # deprecated names, hidden from editors
         asked = polled
@@ -561,7 +574,7 @@ class ReceiveCalls:
         self._worker = worker
         self._settings = settings
         self._name = settings.worker or f"{gethostname()[:64]}-{getpid()}-{router.policy.rng.getrandbits(32):08x}"
-        self._is_in_line = False
+        self._is_single_active_candidate = False
         """Whether the group has a single active worker, and may consider this one for that role."""
         self._has_received = False
         """Whether the group has delivered messages. Recreating it after a deletion would deliver them all again."""
@@ -599,9 +612,9 @@ class ReceiveCalls:
                 async with asyncio.timeout(timeout_ms / 1000):
                     await self.ask(request, lambda error: isinstance(error, Unavailable), timeout_ms)
 
-        if self._is_in_line:
+        if self._is_single_active_candidate:
             await asyncio.gather(*map(leave_one, partitions))
-            self._is_in_line = False
+            self._is_single_active_candidate = False
 
     async def ask(
         self, request: queue_pb2.ReceiveRequest, may_retry: RetryCheck, timeout_ms: int
@@ -616,7 +629,9 @@ class ReceiveCalls:
         async def attempt() -> tuple[queue_pb2.ReceiveResponse, float]:
             sent = loop.time()
             wait_ms = request.max_wait.ToMilliseconds()
-            acks = [] if wait_ms else settler.take_acks()  # a long poll would delay the acknowledgements' results
+            acks = (
+                [] if wait_ms else settler.take_acks_to_piggyback()
+            )  # a long poll would delay the acknowledgements' results
             request.acks[:] = tokens_of(acks)
             try:
                 response = await self._router.to_partition(
@@ -641,13 +656,13 @@ class ReceiveCalls:
             )
 
         response, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
-        self._is_in_line = response.single_active_worker
+        self._is_single_active_candidate = response.single_active_worker
         self._has_received = self._has_received or bool(response.messages)
         lease = Lease(response.lease.ToMilliseconds(), leased, is_suspect=response.is_suspect)
         return [QueueMessage(self._worker, wire, lease) for wire in response.messages[:]]
 
 
-class _Reservation:
+class _PrefetchReservation:
     """Reserves space in the prefetch buffer for the messages of one Receive request.
 
     The reservation lasts until `end` is called, or for RESERVED_MS if the partition does not respond.
@@ -655,19 +670,19 @@ class _Reservation:
 
     def __init__(self, worker: QueueWorker, messages: int) -> None:
         self._worker = worker
-        self._messages = messages
+        self._message_count = messages
         self._timer = asyncio.get_running_loop().call_later(RESERVED_MS / 1000, self.end)
-        worker._reserve(messages)
+        worker._reserve_prefetch_slots(messages)
 
     def end(self) -> None:
         self._timer.cancel()
-        messages = self._messages
-        self._messages = 0
+        messages = self._message_count
+        self._message_count = 0
         if messages:
-            self._worker._reserve(-messages)
+            self._worker._reserve_prefetch_slots(-messages)
 
 
-class _WorkerSource:
+class _WorkerMessageSource:
     """Adapts a worker to the `MessageSource` protocol of `MessageHandler`."""
 
     def __init__(self, worker: QueueWorker) -> None:
@@ -680,7 +695,7 @@ class _WorkerSource:
         return self._worker._is_closing
 
     def request_messages(self, tasks: int) -> None:
-        self._worker._demand.note_request(self._worker._loop.time(), tasks)
+        self._worker._prefetch_demand.note_request(self._worker._loop.time(), tasks)
 
     def wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
         return self._worker._wrap_handler(handle)
@@ -697,9 +712,9 @@ class _WorkerSource:
         message.delivery.taken = None
         self._worker._ready.appendleft(message)
 
-    def adjust_waiting(self, free: int) -> None:
-        self._worker._demand.asking += free
-        self._worker._wake()
+    def adjust_waiting_tasks(self, free: int) -> None:
+        self._worker._prefetch_demand.asking += free
+        self._worker._wake_pollers()
 
     def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
         self._worker._leases.free_capacity(map(_delivery_of, messages))
@@ -710,9 +725,9 @@ class _WorkerSource:
             if message._key_run is None:
                 by_partition[message.partition].append(message)
             else:
-                message._key_run.acknowledge(message, _Acknowledgement(partial(report, [message])))
+                message._key_run.acknowledge(message, _SingleAckCallback(partial(report, [message])))
         for partition, batch in by_partition.items():
-            self._worker._settler(partition).ack_batch(batch, report)
+            self._worker._settler(partition).ack_in_background(batch, report)
 
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         # This is `QueueMessage.settled` for a whole batch, whose messages have left their key runs in `acknowledge`.
@@ -722,7 +737,7 @@ class _WorkerSource:
         self._worker._leases.forget(*map(_delivery_of, messages))
 
     @contextlib.contextmanager
-    def reporting_losses(self, on_lost: Callable[[Lease], None]) -> Iterator[None]:
+    def reporting_lost_leases(self, on_lost: Callable[[Lease], None]) -> Iterator[None]:
         self._worker._leases.on_lost[on_lost] = None
         try:
             yield
@@ -730,10 +745,10 @@ class _WorkerSource:
             del self._worker._leases.on_lost[on_lost]
 
     def limit_stop_time(self) -> contextlib.AbstractContextManager[None]:
-        return self._worker._stop_limit.enforce()
+        return self._worker._shutdown_timeout.enforce()
 
 
-class _Acknowledgement:
+class _SingleAckCallback:
     """Adapts the result of acknowledging a single message to a `report` callback that expects a batch's results."""
 
     __slots__ = ("_report",)

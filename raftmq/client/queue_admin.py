@@ -16,8 +16,8 @@ from raftmq.client._net.protobuf_conversion import (
     unknown_option_error,
     validating_constructor,
 )
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, ClientPart
-from raftmq.client._queue.acknowledgements import SettleKind, SettleOptions, settle_request
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, SHARES, AdminApiBase
+from raftmq.client._queue.acknowledgements import SettleKind, SettleOptions, build_settle_request
 from raftmq.client.retry import may_retry_read, may_retry_receive
 from raftmq.client.temporary_queues import TemporaryQueues
 from raftmq.common import grpc_status, rpc_methods
@@ -199,7 +199,7 @@ class MoveBackResult:
     """False if the call stopped early, and more messages remain."""
 
 
-class Queues(ClientPart):
+class Queues(AdminApiBase):
     """Manages work queues (queue groups) and dead letters, as ``client.queues``.
 
     Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
@@ -231,7 +231,7 @@ class Queues(ClientPart):
             validate_only=validate_only,
         )
         response = await self._write(rpc_methods.SET_GROUP, request, timeout_ms)
-        return _group(response.group)
+        return _to_group_description(response.group)
 
     async def alter_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS, **changes: Unpack[QueueChanges]
@@ -272,7 +272,7 @@ class Queues(ClientPart):
         """Return the queue groups of `topic`, or of all topics if it is empty."""
         request = validating_constructor(queue_pb2.ListGroupsRequest)(topic=topic)
         response = await self._read(rpc_methods.LIST_GROUPS, request, timeout_ms)
-        return tuple(map(_group, response.groups))
+        return tuple(map(_to_group_description, response.groups))
 
     async def list_temporary(self, name_contains: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TemporaryQueues:
         """Return the temporary AMQP queues, which nodes keep in memory."""
@@ -291,7 +291,7 @@ class Queues(ClientPart):
             (from_message(QueueCounts, partition_counts) for partition_counts in response.partitions),
             key=lambda partition_counts: partition_counts.partition,
         )
-        return _group(response.group), tuple(counts)
+        return _to_group_description(response.group), tuple(counts)
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -355,7 +355,7 @@ class Queues(ClientPart):
             worker=worker,
             fill=True,
         )
-        response = await self._router.to_any(
+        response = await self._router.send_to_any_node(
             rpc_methods.RECEIVE,
             request,
             timeout_ms=SHARES * (wait_ms + RECEIVE_MARGIN_MS),
@@ -384,9 +384,9 @@ class Queues(ClientPart):
         InvalidArgument, UnknownQueueGroup, and the last error if no partition responded.
         """
         options = SettleOptions(SettleKind(verdict), delay_ms, reason, error)
-        method, request = settle_request(topic, group, options, tokens, processed_keys)
+        method, request = build_settle_request(topic, group, options, tokens, processed_keys)
         # Retries are safe: settling or extending a token again in the same way gets the same response.
-        response = await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
+        response = await self._router.send_to_any_node(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
         return SettledTokens(
             _errors_by_position(response),
             tuple(getattr(response, "at_end", ())),
@@ -412,7 +412,9 @@ class Queues(ClientPart):
         request = validating_constructor(queue_pb2.ExtendRequest)(
             topic=topic, group=group, tokens=tokens, lease=lease, alone=alone
         )
-        response = await self._router.to_any(rpc_methods.EXTEND, request, timeout_ms=timeout_ms, judge=may_retry_read)
+        response = await self._router.send_to_any_node(
+            rpc_methods.EXTEND, request, timeout_ms=timeout_ms, judge=may_retry_read
+        )
         return SettledTokens(_errors_by_position(response))
 
     async def redrive(
@@ -440,7 +442,7 @@ class Queues(ClientPart):
 
         Raises InvalidArgument, UnknownQueueGroup. If only some partitions fail, their results have the error.
         """
-        chosen = _filter(offsets, reason, error_contains, parked_after, parked_before)
+        chosen = _build_dead_letter_filter(offsets, reason, error_contains, parked_after, parked_before)
         request = validating_constructor(queue_pb2.RedriveRequest)(
             topic=topic,
             group=group,
@@ -490,7 +492,7 @@ class Queues(ClientPart):
             topic=topic,
             group=group,
             partition=partition,
-            filter=_filter(offsets, reason, error_contains, parked_after, parked_before),
+            filter=_build_dead_letter_filter(offsets, reason, error_contains, parked_after, parked_before),
             max_messages=max_messages,
             dry_run=dry_run,
             topic_id=topic_id,
@@ -653,7 +655,7 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
     return message
 
 
-def _group(wire: queue_pb2.QueueGroupInfo) -> QueueGroupDescription:
+def _to_group_description(wire: queue_pb2.QueueGroupInfo) -> QueueGroupDescription:
     def read(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
         settings: dict[str, Any] = QUEUE_GROUP_SETTINGS.explicit_values(message, strict=False)
         return QueueSettings(**settings)
@@ -693,7 +695,7 @@ def _to_received_message(wire: queue_pb2.QueueMessage) -> ReceivedMessage:
     )
 
 
-def _filter(
+def _build_dead_letter_filter(
     offsets: Sequence[int],
     reason: str,
     error_contains: str,

@@ -11,10 +11,10 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
-from raftmq.client._net.event_loop import check_loop, is_cancelled
+from raftmq.client._net.event_loop import check_loop, is_current_task_cancelling
 from raftmq.client._queue.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client._queue.leases import Lease as Lease
-from raftmq.client._queue.leases import LeasedDelivery, Leases
+from raftmq.client._queue.leases import LeasedDelivery, LeaseRenewer
 from raftmq.client.tracing import processing, trace_send, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
@@ -40,7 +40,7 @@ class MessageOwner(Protocol):
 
     topic: str
     group: str
-    _leases: Leases
+    _leases: LeaseRenewer
 
     def _settler(self, partition: int) -> Settler: ...
     def _forget(self, delivery: LeasedDelivery) -> None: ...
@@ -48,17 +48,17 @@ class MessageOwner(Protocol):
 
 
 class KeyOrder(Protocol):
-    """Keeps messages with the same key in order when they are leased together. `KeyRun` implements it."""
+    """Keeps messages with the same key in order when they are leased together. `SameKeySequence` implements it."""
 
     is_broken: bool
 
-    def release_next(self) -> None: ...
+    def deliver_next(self) -> None: ...
     def end(self) -> None: ...
     async def wait_for_earlier_acks(self) -> None: ...
     def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
 
 
-def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
+def _remember_settlement_call(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
     """Decorate a method such as `ack` or `retry` so that the message remembers the call even if the caller forgets
     ``await``.
 
@@ -68,7 +68,9 @@ def _settlement(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
 
     @wraps(method)
     def call(message: QueueMessage, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        message._requested = lambda later: method(later, *args, **kwargs)  # no reference to the message: see `__del__`
+        message._requested_settlement = lambda later: method(
+            later, *args, **kwargs
+        )  # no reference to the message: see `__del__`
         return method(message, *args, **kwargs)
 
     if sys.version_info >= (3, 12):
@@ -93,8 +95,8 @@ class QueueMessage:
     __slots__ = (
         "_is_in_transaction",
         "_key_run",
-        "_processing",
-        "_requested",
+        "_processing_context",
+        "_requested_settlement",
         "_settle_error",
         "_worker",
         "append_time_ms",
@@ -140,13 +142,13 @@ class QueueMessage:
         """The messages with the same key that were leased with this one. It is set while this is the key's current
         message.
         """
-        self._requested: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
+        self._requested_settlement: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
         """The settlement that the application has called but not yet awaited."""
         self._settle_error: RaftmqError | None = None
         """The error that rejected the last settlement."""
         self._is_in_transaction = False
         """Whether an open transaction will acknowledge the message."""
-        self._processing: contextlib.AbstractContextManager[object] | None = None
+        self._processing_context: contextlib.AbstractContextManager[object] | None = None
         """The ``async with`` block that the application is in."""
         self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
@@ -177,7 +179,7 @@ class QueueMessage:
         expired."""
         return self.delivery.lease.left_ms
 
-    @_settlement
+    @_remember_settlement_call
     async def ack(self, *, processed_key: bytes = b"") -> bool:
         """Acknowledge the message, so that it is not delivered again.
 
@@ -187,7 +189,7 @@ class QueueMessage:
         result = await self._settle(SettleKind.ACK, processed_key=processed_key)
         return not result.already_processed
 
-    @_settlement
+    @_remember_settlement_call
     async def ack_and_publish(
         self, records: Sequence[NewRecord], *, processed_key: bytes = b"", acks: Acks = Acks.ALL
     ) -> BatchReceipt | None:
@@ -202,23 +204,23 @@ class QueueMessage:
         Raises LeaseExpired, in which case nothing was published. An error with outcome UNKNOWN needs no handling: if
         the call was not applied, the message is redelivered.
         """
-        self._requested = None
+        self._requested_settlement = None
         keys = [processed_key] if processed_key else []
         return (await ack_and_publish([self], records, keys, acks)).receipt
 
-    @_settlement
+    @_remember_settlement_call
     async def release(self, *, undelivered: bool = False) -> None:
         """Release the message for immediate redelivery. This counts as a delivery unless `undelivered` is set, and
         never as a failure.
         """
         if undelivered:
-            self._requested = None
+            self._requested_settlement = None
             check_loop("the message", self.delivery.lease.loop)
             await self._release_unseen()
         else:
             await self._settle(SettleKind.RELEASE)
 
-    @_settlement
+    @_remember_settlement_call
     async def retry(self, *, delay_ms: int | None = None, error: str = "") -> bool:
         """Mark the message as failed, and redeliver it after `delay_ms`, or after the queue's back-off if that is None.
 
@@ -228,7 +230,7 @@ class QueueMessage:
         result = await self._settle(SettleKind.RETRY, delay_ms=delay_ms, error=error)
         return not result.is_at_end
 
-    @_settlement
+    @_remember_settlement_call
     async def park(self, reason: str, *, error: str = "") -> None:
         """Dead-letter the message. It is not delivered again until an operator redrives it.
 
@@ -273,7 +275,7 @@ class QueueMessage:
 
     async def _release_unseen(self) -> None:
         """Release a message that the application has not seen, which does not count as a delivery."""
-        self._leave_key()
+        self._requeue_key_followers()
         try:
             await self._worker._settler(self.partition).release_unseen(self.token)
         except BaseException as failure:
@@ -290,7 +292,7 @@ class QueueMessage:
         error: str = "",
         processed_key: bytes = b"",
     ) -> SettleResult:
-        self._requested = None
+        self._requested_settlement = None
         check_loop("the message", self.delivery.lease.loop)
         settler = self._worker._settler(self.partition)
         try:
@@ -314,9 +316,9 @@ class QueueMessage:
         self._key_run = None
         self.settled()
         if run is not None:
-            run.release_next()
+            run.deliver_next()
 
-    def _leave_key(self) -> None:
+    def _requeue_key_followers(self) -> None:
         """Requeue the prefetched messages that follow this one with the same key, because this one may be redelivered
         and must come first.
         """
@@ -329,14 +331,14 @@ class QueueMessage:
         """Handle an acknowledgement or rejection that failed. If it certainly was not applied, the message stays leased
         to this consumer.
         """
-        if isinstance(failure, RaftmqError) and not _is_over(failure):
+        if isinstance(failure, RaftmqError) and not _may_have_lost_lease(failure):
             self._settle_error = failure
         else:
             self.settled()
 
     def _join_transaction(self) -> None:
         """Record that a transaction will acknowledge the message."""
-        self._requested = None
+        self._requested_settlement = None
         self._settle_error = None
         self._is_in_transaction = True
 
@@ -352,21 +354,21 @@ class QueueMessage:
         with its token.
         """
         self._settle_error = None
-        self._leave_key()
+        self._requeue_key_followers()
         if not self.is_settled:
             self.is_settled = True
             self._worker._forget(self.delivery)
 
     async def __aenter__(self) -> Self:
-        self._processing = processing(self)
-        self._processing.__enter__()
+        self._processing_context = processing(self)
+        self._processing_context.__enter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        block = self._processing
-        self._processing = None
+        block = self._processing_context
+        self._processing_context = None
         if block is not None:
             block.__exit__(kind, error, trace)
         if error is None and self._has_pending_settlement:
@@ -386,7 +388,7 @@ class QueueMessage:
     @property
     def _has_pending_settlement(self) -> bool:
         """Whether the application called a method such as `ack` or `retry` that has not run yet, or that failed."""
-        return self._requested is not None or self._settle_error is not None
+        return self._requested_settlement is not None or self._settle_error is not None
 
     async def _find_settle_error(self) -> RaftmqError | None:
         """Return the error with which the application's call to `ack`, `retry` or a similar method failed, or None if
@@ -394,11 +396,11 @@ class QueueMessage:
 
         A settlement that was called but never awaited runs now.
         """
-        if self._requested is not None:
+        if self._requested_settlement is not None:
             await asyncio.sleep(0)  # the application may have wrapped it in a task, which starts now
-        if self._requested is not None and not self.is_settled:
+        if self._requested_settlement is not None and not self.is_settled:
             with contextlib.suppress(RaftmqError):  # the error is kept in `_settle_error`
-                await self._requested(self)
+                await self._requested_settlement(self)
         return None if self.is_settled else self._settle_error
 
     async def _return_to_queue(self, error: BaseException) -> bool:
@@ -415,7 +417,7 @@ class QueueMessage:
             self.settled()  # no node accepted the settlement in time; it is redelivered when the lease expires
         if self.is_settled:
             return True
-        is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_cancelled()
+        is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_current_task_cancelling()
         with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
             if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
                 text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
@@ -443,7 +445,7 @@ async def ack_and_publish(
         for message in messages:
             message._on_settle_failed(error)
         raise
-    _forget([messages[at] for at in receipt.already_processed] if receipt.receipt is None else messages)
+    _mark_all_finished([messages[at] for at in receipt.already_processed] if receipt.receipt is None else messages)
     return receipt
 
 
@@ -457,13 +459,13 @@ async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
             await message._key_run.wait_for_earlier_acks()
 
 
-def _is_over(error: BaseException) -> bool:
+def _may_have_lost_lease(error: BaseException) -> bool:
     """Return whether the message may no longer be leased after its acknowledgement or rejection failed: the lease
     expired, or the request may have been applied.
     """
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 
-def _forget(messages: Sequence[QueueMessage]) -> None:
+def _mark_all_finished(messages: Sequence[QueueMessage]) -> None:
     for message in messages:
         message._mark_finished()

@@ -58,11 +58,11 @@ class RetryPolicy:
         def wait_s(state: RetryCallState) -> float:
             """Return the back-off in seconds, which is never shorter than the server requested."""
             ceiling_ms = min(self.initial_ms * 2.0 ** min(state.attempt_number - 1, 30), self.max_ms)
-            return max(_failure(state).retry_after_ms, self.rng.uniform(0, ceiling_ms)) / 1000
+            return max(_last_attempt_error(state).retry_after_ms, self.rng.uniform(0, ceiling_ms)) / 1000
 
         async def notify(state: RetryCallState) -> None:
             if self.on_wait is not None:
-                await call(self.on_wait, _failure(state), int((loop.time() - first) * 1000))
+                await call(self.on_wait, _last_attempt_error(state), int((loop.time() - first) * 1000))
 
         return AsyncRetrying(
             retry=retry_if_exception(lambda error: isinstance(error, RaftmqError) and judge(error)),
@@ -96,7 +96,7 @@ class RetryPolicy:
         return await self.retrying(judge, timeout_ms=left_ms, began=began)(again)
 
 
-def _failure(state: RetryCallState) -> RaftmqError:
+def _last_attempt_error(state: RetryCallState) -> RaftmqError:
     error = None if state.outcome is None else state.outcome.exception()
     assert isinstance(error, RaftmqError), "nothing else is tried again"
     return error

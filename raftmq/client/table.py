@@ -69,25 +69,25 @@ class Table(Mapping[K, V]):
     ) -> None:
         self.topic = topic
         self._router = router
-        self._settings = settings
-        self._read_key: Callable[[bytes], K] = _reader(key, "key")
-        self._read_value: Callable[[bytes], V] = _reader(value, "value")
-        self._reader = _Reader(topic, router, settings)
+        self._fetch_settings = settings
+        self._decode_key: Callable[[bytes], K] = _validate_decoder(key, "key")
+        self._decode_value: Callable[[bytes], V] = _validate_decoder(value, "value")
+        self._reader = _TableReader(topic, router, settings)
         self._records: dict[K, tuple[Any, ...]] = {}
         """The fields of a `ConsumedRecord` for each key, as a plain tuple. Python's garbage collector scans a plain
         tuple only once, but a named tuple repeatedly.
         """
         self._tombstones: dict[K, ConsumedRecord] = {}
         """Recently read tombstones. An older value of the key may still arrive from a partition that is read later."""
-        self._forgetting: asyncio.Task[None] | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tombstone_cleanup_task: asyncio.Task[None] | None = None
+        self._read_task: asyncio.Task[None] | None = None
         self._error: RaftmqError | None = None
-        self._watchers: WeakSet[Changes[K, V]] = WeakSet()
+        self._change_iterators: WeakSet[Changes[K, V]] = WeakSet()
 
     # -- looking things up
 
     def __getitem__(self, key: K) -> V:
-        return self._read_value(self._latest_records()[key][_VALUE])
+        return self._decode_value(self._latest_records()[key][_VALUE])
 
     def __contains__(self, key: object) -> bool:
         return key in self._latest_records()
@@ -100,11 +100,11 @@ class Table(Mapping[K, V]):
 
     def items(self) -> ItemsView[K, V]:
         """Return a snapshot of all keys and values."""
-        return self._copy().items()
+        return self._copy_decoded_values().items()
 
     def values(self) -> ValuesView[V]:
         """Return a snapshot of all values."""
-        return self._copy().values()
+        return self._copy_decoded_values().values()
 
     def record(self, key: K) -> ConsumedRecord:
         """Return the latest record for `key`, with its offset, headers and timestamps. Raises KeyError."""
@@ -116,7 +116,7 @@ class Table(Mapping[K, V]):
         """Return an iterator over all changes from now on. See `Changes`."""
         self._latest_records()
         changes = Changes(self)
-        self._watchers.add(changes)
+        self._change_iterators.add(changes)
         return changes
 
     async def caught_up(self) -> None:
@@ -132,23 +132,23 @@ class Table(Mapping[K, V]):
 
     async def close(self) -> None:
         """Stop reading. Iterations over changes end."""
-        tasks = [task for task in (self._task, self._forgetting) if task is not None]
-        self._task = self._forgetting = None
+        tasks = [task for task in (self._read_task, self._tombstone_cleanup_task) if task is not None]
+        self._read_task = self._tombstone_cleanup_task = None
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        self._reader.tell(Unavailable("the table is closed"))
-        self._wake()
+        self._reader.wake_offset_waiters(Unavailable("the table is closed"))
+        self._wake_change_iterators()
         await self._reader.close()
 
     async def __aenter__(self) -> Self:
         self._records = {}
         self._tombstones = {}
         self._error = None
-        self._reader = _Reader(self.topic, self._router, self._settings)
+        self._reader = _TableReader(self.topic, self._router, self._fetch_settings)
         await self._reader.__aenter__()
-        self._task = asyncio.create_task(self._read(), name=f"raftmq-table-{self.topic}")
+        self._read_task = asyncio.create_task(self._read(), name=f"raftmq-table-{self.topic}")
         try:
             await self.caught_up()
         except BaseException:
@@ -168,12 +168,12 @@ class Table(Mapping[K, V]):
         """
         if self._error is not None:
             raise self._error.copy() from self._error.__cause__
-        if self._task is None:
+        if self._read_task is None:
             raise RuntimeError("the table is not open: use it inside `async with`")
         return self._records
 
-    def _copy(self) -> dict[K, V]:
-        return {key: self._read_value(record[_VALUE]) for key, record in self._latest_records().copy().items()}
+    def _copy_decoded_values(self) -> dict[K, V]:
+        return {key: self._decode_value(record[_VALUE]) for key, record in self._latest_records().copy().items()}
 
     async def _read(self) -> None:
         """Read and apply batches until the table is closed or a non-retriable error occurs."""
@@ -183,9 +183,11 @@ class Table(Mapping[K, V]):
                 if batch is None:
                     return
                 self._apply(batch)
-                if len(self._tombstones) >= TOMBSTONES_MAX and (self._forgetting is None or self._forgetting.done()):
-                    self._forgetting = asyncio.create_task(self._forget_tombstones())
-                self._reader.tell()
+                if len(self._tombstones) >= TOMBSTONES_MAX and (
+                    self._tombstone_cleanup_task is None or self._tombstone_cleanup_task.done()
+                ):
+                    self._tombstone_cleanup_task = asyncio.create_task(self._forget_tombstones())
+                self._reader.wake_offset_waiters()
             except Exception as error:  # noqa: BLE001  a bug here must reach the program, too
                 failure = error
                 if not isinstance(failure, RaftmqError):
@@ -193,11 +195,11 @@ class Table(Mapping[K, V]):
                     failure.__cause__ = error
                 if not may_retry_read(failure):
                     self._error = failure
-                    self._reader.tell(failure)
-                    self._wake()
+                    self._reader.wake_offset_waiters(failure)
+                    self._wake_change_iterators()
                     return
                 _log.warning("%s: a partition does not answer, the table may be behind: %s", self.topic, failure)
-                self._reader.tell(failure)
+                self._reader.wake_offset_waiters(failure)
                 self._reader.restart_failed_fetches()
 
     async def _forget_tombstones(self) -> None:
@@ -213,7 +215,7 @@ class Table(Mapping[K, V]):
 
     def _apply(self, batch: ConsumedBatch) -> None:
         records = self._records
-        read_key = self._read_key
+        read_key = self._decode_key
         # Only then can a key have records in several partitions.
         have_others = len(self._reader.partitions) > 1
         changed: list[K] = []
@@ -227,7 +229,7 @@ class Table(Mapping[K, V]):
                 raise InvalidArgument(
                     f"the key {record.key!r} at {at} cannot be decoded: {error!r}", field="key"
                 ) from error
-            if have_others and self._is_older(key, record):
+            if have_others and self._has_newer_record(key, record):
                 continue
             if record.value is not None:
                 records[key] = tuple(record)
@@ -236,10 +238,10 @@ class Table(Mapping[K, V]):
                 if have_others:
                     self._tombstones[key] = record
             changed.append(key)
-        for changes in self._watchers:
+        for changes in self._change_iterators:
             changes.note(changed)
 
-    def _is_older(self, key: K, record: ConsumedRecord) -> bool:
+    def _has_newer_record(self, key: K, record: ConsumedRecord) -> bool:
         """Return whether the table has a newer record for this key from another partition. Within a partition, the
         later record is always newer.
         """
@@ -251,9 +253,9 @@ class Table(Mapping[K, V]):
             and newest.append_time_ms > record.append_time_ms
         )
 
-    def _wake(self) -> None:
+    def _wake_change_iterators(self) -> None:
         """Wake all change iterators, so that they notice that the table has stopped."""
-        for changes in self._watchers:
+        for changes in self._change_iterators:
             changes.note(())
 
 
@@ -267,23 +269,23 @@ class Changes(Generic[K, V]):
 
     def __init__(self, table: Table[K, V]) -> None:
         self._table = table
-        self._keys: dict[K, None] = {}
+        self._changed_keys: dict[K, None] = {}
         self._changed = asyncio.Event()
 
     def note(self, keys: Iterable[K]) -> None:
         """Record that `keys` have changed. A call without keys only wakes the iterator, as when the table ends."""
-        self._keys.update(dict.fromkeys(keys))
+        self._changed_keys.update(dict.fromkeys(keys))
         self._changed.set()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> tuple[K, V | None]:
-        while self._table._task is not None:
+        while self._table._read_task is not None:
             table = self._table._latest_records()
-            if self._keys:
-                key = next(iter(self._keys))
-                del self._keys[key]
+            if self._changed_keys:
+                key = next(iter(self._changed_keys))
+                del self._changed_keys[key]
                 return key, self._table[key] if key in table else None
             self._changed.clear()
             await self._changed.wait()
@@ -293,12 +295,12 @@ class Changes(Generic[K, V]):
         """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
 
 
-class _Reader(Consumer):
+class _TableReader(Consumer):
     """Reads a whole topic, and signals when the in-memory key-value view (`Table`) has caught up to given offsets."""
 
     def __init__(self, topic: str, router: Router, settings: FetchSettings) -> None:
         super().__init__(topic, router, settings, partitions=None, start="earliest", until=None)
-        self._waits: list[tuple[Mapping[int, int], asyncio.Future[None]]] = []
+        self._offset_waiters: list[tuple[Mapping[int, int], asyncio.Future[None]]] = []
         """The pending waits, each for all records before given offsets."""
 
     async def high_watermarks(self) -> Mapping[int, int]:
@@ -313,26 +315,26 @@ class _Reader(Consumer):
 
     async def has_returned(self, ends: Mapping[int, int]) -> None:
         """Wait until all records before the offsets `ends` have been read and applied to the table."""
-        if not self._is_past(ends):
+        if not self._has_reached_offsets(ends):
             reached: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waits.append((ends, reached))
+            self._offset_waiters.append((ends, reached))
             await reached
 
-    def tell(self, error: RaftmqError | None = None) -> None:
+    def wake_offset_waiters(self, error: RaftmqError | None = None) -> None:
         """Wake the callers whose target offsets the table has now reached. With an `error`, fail all waiting
         callers.
         """
-        waits = self._waits
-        self._waits = []
+        waits = self._offset_waiters
+        self._offset_waiters = []
         for ends, reached in waits:
             if reached.done():
                 continue  # cancelled
             if error is not None:
                 reached.set_exception(error.copy())
-            elif self._is_past(ends):
+            elif self._has_reached_offsets(ends):
                 reached.set_result(None)
             else:
-                self._waits.append((ends, reached))
+                self._offset_waiters.append((ends, reached))
 
     def restart_failed_fetches(self) -> None:
         """Restart fetching from the partitions that failed to respond."""
@@ -341,18 +343,18 @@ class _Reader(Consumer):
                 fetcher.start()
 
     async def _wait(self) -> None:
-        self.tell()  # the last offsets may have no records, so no batch would complete the waits
+        self.wake_offset_waiters()  # the last offsets may have no records, so no batch would complete the waits
         await super()._wait()
 
-    def _is_past(self, ends: Mapping[int, int]) -> bool:
+    def _has_reached_offsets(self, ends: Mapping[int, int]) -> bool:
         return all(
-            partition in self._fetchers and self._fetchers[partition].has_returned(end)
+            partition in self._fetchers and self._fetchers[partition].has_returned_up_to(end)
             for partition, end in ends.items()
             if end
         )
 
 
-def _reader(function: Callable[[bytes], Any], field: str) -> Callable[[bytes], Any]:
+def _validate_decoder(function: Callable[[bytes], Any], field: str) -> Callable[[bytes], Any]:
     """Validate and return the function that decodes keys or values. Raises InvalidArgument.
 
     `str` means UTF-8 decoding, because calling it on bytes would give ``"b'socks'"``.

@@ -116,7 +116,7 @@ class TracedProducer(Producer):
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().enqueue, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
-        if (send_span := self._begin()) is None:
+        if (send_span := self._begin_send_span()) is None:
             return await put(headers=headers)
         with send_span.record_enqueue_errors():
             try:
@@ -135,7 +135,7 @@ class TracedProducer(Producer):
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().send_nowait, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
-        if (send_span := self._begin()) is None:
+        if (send_span := self._begin_send_span()) is None:
             return put(headers=headers)
         with send_span.record_enqueue_errors():
             try:
@@ -148,16 +148,18 @@ class TracedProducer(Producer):
         self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
     ) -> asyncio.Future[BatchReceipt]:
         put = partial(super().enqueue_batch, partition=partition, expected_offset=expected_offset)
-        if (send_span := self._begin(len(records))) is None:
+        if (send_span := self._begin_send_span(len(records))) is None:
             return await put(records)
         with send_span.record_enqueue_errors():
             try:
-                receipt = await put(self._with_headers(records, send_span.headers))
+                receipt = await put(self._with_trace_headers(records, send_span.headers))
             except MessageTooLarge:
                 receipt = await put(records)
         return send_span.track_receipt(receipt)
 
-    async def _enqueue_in(self, context: object, /, *record: Any, **schedule: Any) -> asyncio.Future[RecordReceipt]:
+    async def _enqueue_in_trace_context(
+        self, context: object, /, *record: Any, **schedule: Any
+    ) -> asyncio.Future[RecordReceipt]:
         attach: Any = _require_tracing().context.attach
         token = attach(context)
         try:
@@ -165,10 +167,10 @@ class TracedProducer(Producer):
         finally:
             _require_tracing().context.detach(token)
 
-    def _capture_context(self) -> object:
+    def _capture_trace_context(self) -> object:
         return _require_tracing().context.get_current()
 
-    def _begin(self, count: int = 1) -> _SendSpan | None:
+    def _begin_send_span(self, count: int = 1) -> _SendSpan | None:
         """Return the span for `count` more records, or None if there is nothing to trace."""
         tracing = _require_tracing()
         if tracing.is_idle():
@@ -183,14 +185,14 @@ class TracedProducer(Producer):
         send_span.begin(count)
         return send_span
 
-    def _with_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
+    def _with_trace_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
         """Return the records with the trace headers `more` added, or unchanged if the batch would then be too large."""
         check_are_records(records)
         traced = with_headers(records, more)
-        return traced if sum(map(_size, traced)) <= self._max_record_bytes else records
+        return traced if sum(map(_max_encoded_size, traced)) <= self._max_record_bytes else records
 
 
-def _size(record: NewRecord) -> int:
+def _max_encoded_size(record: NewRecord) -> int:
     """Return an upper bound on the record's encoded size in bytes."""
     headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in record.headers)
     return len(record.value or b"") + len(record.key or b"") + headers + RECORD_BYTES + FIELD_BYTES

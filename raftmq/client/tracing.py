@@ -64,7 +64,7 @@ class Tracing:
         self._propagate = propagate
         self._provider = provider
         self._tracer = trace.get_tracer("raftmq", __version__, provider)
-        self._working = context.create_key("raftmq-work")
+        self._work_context_key = context.create_key("raftmq-work")
 
     def is_idle(self) -> bool:
         """Return whether there is no context to propagate and no provider, as when only a library imported
@@ -78,7 +78,7 @@ class Tracing:
         """Return the records that the application is currently processing and the trace headers of their processing
         span, or None.
         """
-        return cast("tuple[object, Headers] | None", self.context.get_value(self._working))
+        return cast("tuple[object, Headers] | None", self.context.get_value(self._work_context_key))
 
     # -- headers
 
@@ -174,10 +174,10 @@ class Tracing:
             return nullcontext()
         if (present := self._current_work()) is not None and present[0] == work:
             return nullcontext()  # already traced, as with `async with message` in a `QueueWorker.run` handler
-        return self._process(records, group, work)
+        return self._processing_span(records, group, work)
 
     @contextmanager
-    def _process(self, records: Sequence[Received], group: str, work: object) -> Iterator[Span]:
+    def _processing_span(self, records: Sequence[Received], group: str, work: object) -> Iterator[Span]:
         links = self.links(records)
         around = self.trace.get_current_span().get_span_context()
         context = self.extracted(records[0].headers) if len(records) == 1 else self.context.get_current()
@@ -187,7 +187,9 @@ class Tracing:
             "process", records[0].topic, "CONSUMER", _span_attributes(records, group), context=context, links=links
         )
         context = self.trace.set_span_in_context(span, context)
-        token = self.context.attach(self.context.set_value(self._working, (work, self.headers(context)), context))
+        token = self.context.attach(
+            self.context.set_value(self._work_context_key, (work, self.headers(context)), context)
+        )
         try:
             yield span
         except BaseException as error:

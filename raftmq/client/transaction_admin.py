@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from raftmq.client._consume.membership import CoordinatorCalls, Partition
+from raftmq.client._consume.membership import CoordinatorClient, Partition
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import transactions_pb2
@@ -45,7 +45,7 @@ class TransactionDescription(TransactionSummary):
     """The consumer groups whose offsets the transaction commits."""
 
 
-class Transactions(ClientPart):
+class Transactions(AdminApiBase):
     """Lists, describes and aborts transactions, as ``client.transactions``. Use `Client.transaction` to run one."""
 
     async def list(
@@ -58,15 +58,15 @@ class Transactions(ClientPart):
         request = transactions_pb2.ListTransactionsRequest()
         request.states.extend(transactions_pb2.TransactionState.ValueType(STATES.index(name) + 1) for name in states)
         response = await self._read(rpc_methods.LIST_TRANSACTIONS, request, timeout_ms)
-        return tuple(TransactionSummary(*_summary(listing)) for listing in response.transactions)
+        return tuple(TransactionSummary(*_summary_fields(listing)) for listing in response.transactions)
 
     async def describe(self, id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TransactionDescription:
         """Return the state, partitions and consumer groups of an id's transaction. Raises UnknownTransaction."""
         request = validating_constructor(transactions_pb2.DescribeTransactionRequest)(id=id)
-        calls = CoordinatorCalls(self._router, id)
+        calls = CoordinatorClient(self._router, id)
         response = await calls.call(rpc_methods.DESCRIBE_TRANSACTION, request, timeout_ms=timeout_ms)
         return TransactionDescription(
-            *_summary(response.transaction),
+            *_summary_fields(response.transaction),
             timeout_ms=response.timeout.ToMilliseconds(),
             started_at_ms=response.started_at.ToMilliseconds() if response.HasField("started_at") else None,
             partitions=tuple((part.topic, part.partition) for part in response.partitions),
@@ -79,12 +79,12 @@ class Transactions(ClientPart):
         The application that runs the transaction gets TransactionAborted.
         """
         request = validating_constructor(transactions_pb2.AbortTransactionRequest)(id=id)
-        calls = CoordinatorCalls(self._router, id)
+        calls = CoordinatorClient(self._router, id)
         response = await calls.call(rpc_methods.ABORT_TRANSACTION, request, timeout_ms=timeout_ms)
         return response.was_open
 
 
-def _summary(listing: transactions_pb2.TransactionListing) -> tuple[str, str, int | None, int, int]:
+def _summary_fields(listing: transactions_pb2.TransactionListing) -> tuple[str, str, int | None, int, int]:
     """Return the fields of a `TransactionSummary`."""
     state = STATES[listing.state - 1] if 0 < listing.state <= len(STATES) else str(listing.state)
     open_ms = listing.open_for.ToMilliseconds() if listing.HasField("open_for") else None

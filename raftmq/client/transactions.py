@@ -17,7 +17,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from raftmq.client._consume.commits import CommitMetadata, commit_outside, expect_offsets_of, offsets_of, raise_first
+from raftmq.client._consume.commits import (
+    CommitMetadata,
+    check_metadata_partitions,
+    commit_without_joining,
+    offsets_to_commit,
+    raise_first_rejection,
+)
 from raftmq.client._consume.membership import Partition
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._produce.transaction_manager import TransactionManager, TransactionSettings
@@ -46,12 +52,12 @@ class Transaction:
 
     def __init__(self, user: TransactionManager, settings: TransactionSettings, consumer: GroupConsumer | None) -> None:
         self.id = user.name
-        self._user = user
+        self._manager = user
         self._settings = settings
         self._consumer = consumer
-        self._messages: dict[Settler, dict[QueueMessage, None]] = {}
-        self._commits: list[partial[Coroutine[Any, Any, None]]] = []
-        self._affinity = LoopAffinity("the transaction")
+        self._messages_to_ack: dict[Settler, dict[QueueMessage, None]] = {}
+        self._offset_commits: list[partial[Coroutine[Any, Any, None]]] = []
+        self._loop_affinity = LoopAffinity("the transaction")
         self._is_open = False
 
     async def send(
@@ -76,7 +82,7 @@ class Transaction:
         Raises UnknownTopic, UnknownPartition, MessageTooLarge, InvalidArgument, and any error that has already failed
         the transaction.
         """
-        producer = self._user.producers.get(topic) if self._is_open else None
+        producer = self._manager.producers.get(topic) if self._is_open else None
         if producer is None:
             producer = await self._producer(topic)
         try:
@@ -92,7 +98,7 @@ class Transaction:
                 priority=priority,
             )
         except RaftmqError:
-            self._user.raise_failure()
+            self._manager.raise_failure()
             raise
 
     async def ack(self, message: QueueMessage) -> None:
@@ -115,52 +121,52 @@ class Transaction:
         raises the errors of `Groups.commit_offsets`.
         """
         self._check_open()
-        given = dict(offsets_of(offsets))
-        expect_offsets_of(metadata, given)
-        self._commits.append(
-            partial(self._commit, group, offsets if isinstance(offsets, ConsumedRecord) else given, metadata)
+        given = dict(offsets_to_commit(offsets))
+        check_metadata_partitions(metadata, given)
+        self._offset_commits.append(
+            partial(self._commit_offsets, group, offsets if isinstance(offsets, ConsumedRecord) else given, metadata)
         )
 
     @property
     def producers(self) -> Mapping[str, TransactionProducer]:
         """The producers that the transaction uses, by topic."""
-        return self._user.producers
+        return self._manager.producers
 
     async def _producer(self, topic: str) -> TransactionProducer:
         self._check_open()
-        return await self._user.producer(topic)
+        return await self._manager.producer(topic)
 
     def _add_message(self, message: QueueMessage) -> None:
         """Register a queue message to be acknowledged when the transaction commits. Any thread may call this."""
         if not isinstance(message, QueueMessage):
             raise InvalidArgument(f"only a queue message can be acknowledged, not {message!r}", field="message")
         message._join_transaction()
-        self._messages.setdefault(message._worker._settler(message.partition), {})[message] = None
+        self._messages_to_ack.setdefault(message._worker._settler(message.partition), {})[message] = None
 
     def _fail(self, error: RaftmqError) -> None:
         """Mark the transaction as failed, so that it cannot commit."""
-        self._user.fail(error)
+        self._manager.fail(error)
 
     # -- the block ---------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        await self._user.begin(self._settings)
+        await self._manager.begin(self._settings)
         try:
             if self._consumer is not None:
                 self._consumer._begin_transaction()
         except BaseException:
-            self._user.is_busy = False
+            self._manager.is_busy = False
             raise
-        self._messages = {}
-        self._commits = []
-        self._affinity.bind_to_running_loop()
+        self._messages_to_ack = {}
+        self._offset_commits = []
+        self._loop_affinity.bind_to_running_loop()
         self._is_open = True
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._affinity.check()
+        self._loop_affinity.check()
         self._is_open = False
         is_committed = False
         try:
@@ -170,7 +176,7 @@ class Transaction:
             else:
                 await self._abort(error)
         finally:
-            self._user.is_busy = False
+            self._manager.is_busy = False
             if self._consumer is not None:
                 self._consumer._end_transaction(is_committed=is_committed)
 
@@ -178,51 +184,53 @@ class Transaction:
         """Wait for the transaction's records, offsets and acknowledgements to be stored, and commit. On an error,
         abort.
         """
-        self._user.seal()
-        work = [self._user.wait_for_delivery()]
+        self._manager.seal()
+        work = [self._manager.wait_for_delivery()]
         if self._consumer is not None:
-            work.append(self._consumer._commit_in(self._user.transaction()))
-        work += [commit(self._user.transaction()) for commit in self._commits]
-        work += [self._acknowledge(settler, list(messages)) for settler, messages in self._messages.items()]
+            work.append(self._consumer._commit_in_transaction(self._manager.transaction()))
+        work += [commit(self._manager.transaction()) for commit in self._offset_commits]
+        work += [self._acknowledge(settler, list(messages)) for settler, messages in self._messages_to_ack.items()]
         try:
             await _gather_or_cancel(work)
         except RaftmqError as error:
-            self._user.fail(error)
+            self._manager.fail(error)
             await self._abort(error)
             raise with_outcome(error, Outcome.NOT_APPLIED) from None
         except BaseException as error:
             await self._abort(error)
             raise
-        await self._user.commit()
+        await self._manager.commit()
 
     async def _abort(self, error: BaseException) -> None:
         """Abort the transaction because of `error`. If `error` merely reports that the transaction accepts no more
         records, raise the root cause instead.
         """
-        for messages in self._messages.values():
+        for messages in self._messages_to_ack.values():
             for message in messages:
                 message._leave_transaction(error)
-        failure = self._user.failure
-        await self._user.abort()
+        failure = self._manager.failure
+        await self._manager.abort()
         if isinstance(error, FencedProducer) and isinstance(failure, FencedProducer):
-            self._user.raise_loss()
+            self._manager.raise_if_fenced()
             text = f"transaction {self.id} was open for longer than {self._settings.timeout_ms} ms, or was aborted"
             raise TransactionAborted(text, field="transaction") from None
 
-    async def _commit(
+    async def _commit_offsets(
         self,
         group: str,
         offsets: Mapping[Partition, int] | ConsumedRecord,
         metadata: CommitMetadata,
         transaction: types_pb2.Transaction,
     ) -> None:
-        calls = self._user.group(group)
-        raise_first(await commit_outside(calls, offsets, metadata, self._settings.within_ms, transaction))
+        calls = self._manager.group(group)
+        raise_first_rejection(
+            await commit_without_joining(calls, offsets, metadata, self._settings.retry_timeout_ms, transaction)
+        )
 
     async def _acknowledge(self, settler: Settler, messages: list[QueueMessage]) -> None:
         try:
             await wait_for_earlier_acks(messages)
-            await settler.ack_in(self._user.transaction(), [message.token for message in messages])
+            await settler.ack_in_transaction(self._manager.transaction(), [message.token for message in messages])
         except BaseException as error:
             for message in messages:
                 message._on_settle_failed(error)
@@ -231,10 +239,10 @@ class Transaction:
             message.settled()
 
     def _check_open(self) -> None:
-        self._affinity.check()
+        self._loop_affinity.check()
         if not self._is_open:
             raise RuntimeError("the transaction has ended: use it inside its `async with`")
-        self._user.raise_failure()
+        self._manager.raise_failure()
 
 
 async def _gather_or_cancel(works: list[Coroutine[Any, Any, None]]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common import rpc_methods
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.v1 import admin_pb2
@@ -24,7 +24,7 @@ class VirtualHostDescription:
     """The type of durable queues that are declared without one. It is empty if it was never set, and then "classic"."""
 
 
-class VirtualHostAdmin(ClientPart):
+class VirtualHostAdmin(AdminApiBase):
     """Manages virtual hosts, which are separate namespaces for the queues and exchanges of AMQP clients."""
 
     async def create_virtual_host(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:

@@ -11,11 +11,11 @@ import asyncio
 from raftmq.common.ids import Tick
 
 
-def turn_after(now: Tick, every_ms: int) -> Tick:
+def next_aligned_tick(now: Tick, every_ms: int) -> Tick:
     return Tick(now - now % every_ms + every_ms) if every_ms else now
 
 
-def until_turn_s(every_s: float) -> float:
+def seconds_until_aligned(every_s: float) -> float:
     """Return the seconds to sleep until the monotonic clock reaches the next multiple of `every_s`.
 
     A multiple that is less than a quarter of the interval away is skipped, because timers may fire early.
@@ -24,5 +24,5 @@ def until_turn_s(every_s: float) -> float:
     return left_s + every_s if left_s < every_s / 4 else left_s
 
 
-async def next_turn(every_s: float) -> None:
-    await asyncio.sleep(until_turn_s(every_s))
+async def sleep_until_aligned(every_s: float) -> None:
+    await asyncio.sleep(seconds_until_aligned(every_s))

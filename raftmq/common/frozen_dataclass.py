@@ -42,11 +42,11 @@ def frozen(cls: type[T]) -> type[T]:
             missing.clear()
 
     for name in missing:
-        setattr(made, name, _on_first_call(name, made, generate))
+        setattr(made, name, _lazily_generated_method(name, made, generate))
     return made
 
 
-def _on_first_call(name: str, made: type, generate: Callable[[], None]) -> Callable[..., Any]:
+def _lazily_generated_method(name: str, made: type, generate: Callable[[], None]) -> Callable[..., Any]:
     def method(self: object, *args: Any, **kwargs: Any) -> Any:
         generate()
         return getattr(made, name)(self, *args, **kwargs)

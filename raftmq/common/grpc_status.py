@@ -115,13 +115,13 @@ def encode(error: RaftmqError) -> WireStatus:
         (REASON_TRAILER, error.reason),
         (OUTCOME_TRAILER, error.outcome.value),
         (RETRIABLE_TRAILER, "true" if error.retriable else "false"),
-        (DETAILS_TRAILER, _status_message(error, message).SerializeToString()),
+        (DETAILS_TRAILER, _build_status_proto(error, message).SerializeToString()),
     ]
     if error.field:
-        trailers.append((FIELD_TRAILER, _printable(error.field)))
+        trailers.append((FIELD_TRAILER, _to_printable_ascii(error.field)))
     if error.retry_after_ms > 0:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
-    for name, value in _metadata(error).items():
+    for name, value in _truncated_metadata(error).items():
         if _PLAIN_NAME.fullmatch(name) and _PLAIN_VALUE.fullmatch(value):
             trailers.append((METADATA_TRAILER + name, value))
     return WireStatus(error.code, message, tuple(trailers))
@@ -150,10 +150,10 @@ def decode(code: str, message: str, trailers: Iterable[tuple[str, str | bytes]])
     except ValueError:
         outcome = Outcome.UNKNOWN
     field = detail.field or plain.get(FIELD_TRAILER, "")
-    return _error(reason, code, message, outcome, field, retry.retry_delay, info.metadata)
+    return _build_error(reason, code, message, outcome, field, retry.retry_delay, info.metadata)
 
 
-def _error(
+def _build_error(
     reason: str,
     code: str,
     message: str,
@@ -178,8 +178,8 @@ def to_message(error: RaftmqError) -> types_pb2.Error:
         code=code_pb2.Code.Value(error.code),
         reason=error.reason,
         message=_truncate_utf8(str(error), MAX_MESSAGE_BYTES),
-        detail=_detail(error),
-        metadata=_metadata(error),
+        detail=_build_error_detail(error),
+        metadata=_truncated_metadata(error),
     )
     if error.retry_after_ms > 0:
         message.retry_after.FromMilliseconds(error.retry_after_ms)
@@ -193,10 +193,12 @@ def from_message(message: types_pb2.Error) -> RaftmqError:
     detail = message.detail
     code = code_pb2.Code.Name(message.code) if message.code in code_pb2.Code.values() else ""
     outcome = _OUTCOME_FROM_WIRE.get(detail.outcome, Outcome.UNKNOWN)
-    return _error(message.reason, code, message.message, outcome, detail.field, message.retry_after, message.metadata)
+    return _build_error(
+        message.reason, code, message.message, outcome, detail.field, message.retry_after, message.metadata
+    )
 
 
-def is_bare(error: RaftmqError) -> bool:
+def is_transport_error(error: RaftmqError) -> bool:
     """Return whether gRPC itself produced the error, as for a lost connection, so that it has no raftmq error
     details.
     """
@@ -225,11 +227,11 @@ def _error_without_details(code: str, message: str) -> RaftmqError:
     return cls(message or code, outcome=Outcome.UNKNOWN, metadata={"grpc_code": code})
 
 
-def _status_message(error: RaftmqError, message: str) -> status_pb2.Status:
-    info = error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=_metadata(error))
+def _build_status_proto(error: RaftmqError, message: str) -> status_pb2.Status:
+    info = error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=_truncated_metadata(error))
     status = status_pb2.Status(code=code_pb2.Code.Value(error.code), message=message)
     status.details.add().Pack(info)
-    status.details.add().Pack(_detail(error))
+    status.details.add().Pack(_build_error_detail(error))
     if error.retry_after_ms > 0:
         retry = error_details_pb2.RetryInfo()
         retry.retry_delay.FromMilliseconds(error.retry_after_ms)
@@ -241,14 +243,14 @@ def _status_message(error: RaftmqError, message: str) -> status_pb2.Status:
     return status
 
 
-def _metadata(error: RaftmqError) -> dict[str, str]:
+def _truncated_metadata(error: RaftmqError) -> dict[str, str]:
     return {
         _truncate_utf8(name, MAX_METADATA_NAME_BYTES): _truncate_utf8(error.metadata[name], MAX_METADATA_VALUE_BYTES)
         for name in sorted(error.metadata)[:MAX_METADATA_PAIRS]
     }
 
 
-def _detail(error: RaftmqError) -> types_pb2.ErrorDetail:
+def _build_error_detail(error: RaftmqError) -> types_pb2.ErrorDetail:
     return types_pb2.ErrorDetail(
         outcome=_OUTCOME_TO_WIRE[error.outcome],
         field=_truncate_utf8(error.field, MAX_FIELD_BYTES),
@@ -275,7 +277,7 @@ def _parse_details(
     return info, retry, detail
 
 
-def _printable(text: str) -> str:
+def _to_printable_ascii(text: str) -> str:
     """Truncate `text` and replace all but printable ASCII, since gRPC rejects anything else in a plain trailer."""
     return "".join(c if " " <= c <= "~" else "?" for c in text[:MAX_FIELD_BYTES])
 

@@ -12,7 +12,7 @@ SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5,
 
 
 @frozen
-class Spread:
+class HistogramSnapshot:
     """A snapshot of a histogram: its bucket bounds, its counts and the sum of its values."""
 
     bounds: tuple[float, ...]
@@ -25,7 +25,7 @@ class Histogram:
     """Counts values in buckets. Only one thread may add values, but any thread may read. Adding a value costs one
     binary search and two additions.
 
-    A value that is added while another thread takes a ``spread`` may be in its counts and not yet in its total.
+    A value that is added while another thread takes a ``snapshot`` may be in its counts and not yet in its total.
     """
 
     def __init__(self, bounds: Sequence[float] = SECONDS) -> None:
@@ -38,5 +38,5 @@ class Histogram:
         self._counts[bisect_left(self._bounds, value)] += 1
         self._total += value
 
-    def spread(self) -> Spread:
-        return Spread(self._bounds, tuple(self._counts), self._total)
+    def snapshot(self) -> HistogramSnapshot:
+        return HistogramSnapshot(self._bounds, tuple(self._counts), self._total)

@@ -34,26 +34,26 @@ class TopicPattern(RegexParser[Build]):
         if len(text) > TEXT_MAX:
             raise ValueError(f"the pattern has {len(text)} characters, but at most {TEXT_MAX} are allowed")
         super().__init__(text, characters)
-        self._reads: list[tuple[frozenset[str], int]] = []
+        self._char_transitions: list[tuple[frozenset[str], int]] = []
         """For each state, the characters that it reads and the next state."""
-        self._skips: list[tuple[int, ...]] = []
+        self._epsilon_transitions: list[tuple[int, ...]] = []
         """For each state, the states that are entered with it."""
         self._anchors: dict[int, str] = {}
         """States that are entered only where the name begins (^) or ends ($)."""
-        self._after = lru_cache(CACHE_MAX)(self._read)
-        self._copies = 0
-        self._end = self._add_state()
-        self._start = self.parse()(self._end)
+        self._cached_next_states = lru_cache(CACHE_MAX)(self._read)
+        self._repetition_copies = 0
+        self._accept_state = self._add_state()
+        self._start_state = self.parse()(self._accept_state)
 
     def matches(self, name: str) -> bool:
         """Return whether the pattern matches the whole topic name."""
-        states = self._epsilon_closure({self._start}, begins=True, ends=not name)
+        states = self._epsilon_closure({self._start_state}, begins=True, ends=not name)
         for position, char in enumerate(name, 1):
-            states = self._after(states, char, position == len(name))
-        return self._end in states
+            states = self._cached_next_states(states, char, position == len(name))
+        return self._accept_state in states
 
     def _read(self, states: frozenset[int], char: str, ends: bool) -> frozenset[int]:
-        following = {after for chars, after in map(self._reads.__getitem__, states) if char in chars}
+        following = {after for chars, after in map(self._char_transitions.__getitem__, states) if char in chars}
         return self._epsilon_closure(following, begins=False, ends=ends)
 
     def _epsilon_closure(self, states: Iterable[int], *, begins: bool, ends: bool) -> frozenset[int]:
@@ -64,17 +64,17 @@ class TopicPattern(RegexParser[Build]):
             state = waiting.pop()
             if state not in entered and allowed.get(self._anchors.get(state, ""), True):
                 entered.add(state)
-                waiting += self._skips[state]
+                waiting += self._epsilon_transitions[state]
         return frozenset(entered)
 
     # -- building ----------------------------------------------------------------------------------------------------
 
     def _add_state(self, chars: frozenset[str] = frozenset(), after: int = 0, skips: tuple[int, ...] = ()) -> int:
-        if len(self._reads) >= STATES_MAX:
+        if len(self._char_transitions) >= STATES_MAX:
             raise ValueError("the pattern is too long, or has too many repetitions")
-        self._reads.append((chars, after))
-        self._skips.append(skips)
-        return len(self._reads) - 1
+        self._char_transitions.append((chars, after))
+        self._epsilon_transitions.append(skips)
+        return len(self._char_transitions) - 1
 
     def _alternation(self, options: list[Build]) -> Build:
         return lambda after: self._add_state(skips=tuple(option(after) for option in options))
@@ -102,15 +102,15 @@ class TopicPattern(RegexParser[Build]):
         def build(after: int) -> int:
             if high is None:
                 loop = self._add_state()
-                self._skips[loop] = (after, part(loop))
+                self._epsilon_transitions[loop] = (after, part(loop))
                 after = loop
             else:
                 end = after
                 for _ in range(high - low):
                     after = self._add_state(skips=(end, part(after)))
             for _ in range(low):
-                self._copies += 1
-                if self._copies > STATES_MAX:  # the repeated part may be empty, and then adds no states
+                self._repetition_copies += 1
+                if self._repetition_copies > STATES_MAX:  # the repeated part may be empty, and then adds no states
                     raise ValueError("the pattern has too many repetitions")
                 after = part(after)
             return after

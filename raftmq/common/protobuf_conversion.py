@@ -25,7 +25,7 @@ _Read = Callable[[Any], Any]
 
 def to_fields(value: Any) -> Any:
     """Convert `value` to keyword arguments for its protobuf message, as in ``Message(**to_fields(value))``."""
-    readers = _readers(type(value))  # type: ignore[arg-type]  # classes are hashable
+    readers = _field_readers(type(value))  # type: ignore[arg-type]  # classes are hashable
     if readers is not None:
         return {name: to_fields(getattr(value, name)) for name in readers}
     return [to_fields(item) for item in value] if isinstance(value, tuple) else value
@@ -43,7 +43,7 @@ def from_message(cls: type[T], message: Any, **others: Any) -> T:
 @cache
 def _message_readers(cls: Any, descriptor: Any) -> dict[str, _Read]:
     """Return the readers of the fields of `cls` for one type of message, which may store a time as a message."""
-    readers = _readers(cls)
+    readers = _field_readers(cls)
     assert readers is not None, f"{cls} has no fields"
     return readers | {
         name: _time_reader(name.removesuffix("_ms"), is_optional=type(None) in get_args(kind))
@@ -58,30 +58,30 @@ def _time_reader(name: str, *, is_optional: bool) -> _Read:
 
 
 @cache
-def _readers(cls: Any) -> dict[str, _Read] | None:
+def _field_readers(cls: Any) -> dict[str, _Read] | None:
     """Return a function per field that reads it from a message, or None unless `cls` is a dataclass or named tuple."""
     if not is_dataclass(cls) and not hasattr(cls, "_fields"):
         return None
-    return {name: _reader(name, kind) for name, kind in get_type_hints(cls).items()}
+    return {name: _field_reader(name, kind) for name, kind in get_type_hints(cls).items()}
 
 
-def _reader(name: str, kind: Any) -> _Read:
+def _field_reader(name: str, kind: Any) -> _Read:
     value = attrgetter(name)
     if type(None) in get_args(kind):
-        read = _reader(name, get_args(kind)[0])
+        read = _field_reader(name, get_args(kind)[0])
         return lambda message: read(message) if message.HasField(name) else None
-    convert = _converter(kind)
+    convert = _value_converter(kind)
     return value if convert is None else lambda message: convert(value(message))
 
 
-def _converter(kind: Any) -> _Read | None:
+def _value_converter(kind: Any) -> _Read | None:
     """Return the function that converts a field's value to `kind`, or None if it needs no conversion."""
     if get_origin(kind) is tuple:
-        convert = _converter(get_args(kind)[0])
+        convert = _value_converter(get_args(kind)[0])
         return tuple if convert is None else lambda values: tuple([convert(value) for value in values])
     if isinstance(kind, type) and issubclass(kind, Enum):
         return kind
-    readers = _readers(kind)
+    readers = _field_readers(kind)
     if readers is None:
         return None
     if len(readers) > 1 and all(isinstance(read, attrgetter) for read in readers.values()):

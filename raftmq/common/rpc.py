@@ -104,7 +104,7 @@ class Need:
     """Why the permission is needed, if the method's name does not make that clear."""
 
     @cached_property
-    def bit(self) -> int:
+    def operation_bit(self) -> int:
         """The operation as a plain integer, which is much faster to test than the flag."""
         return self.operation.value
 

@@ -39,7 +39,7 @@ _NUMBER = re.compile(r"(\d+) ?([a-zA-Z]*)")
 _TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
-class Kind(Enum):
+class SettingKind(Enum):
     """The type of a setting. Each enum value is the description of valid input that error messages show."""
 
     COUNT = "a number"
@@ -61,7 +61,7 @@ class Setting:
 
     name: str
     default: Value
-    kind: Kind
+    kind: SettingKind
     help: str
     low: int = 0
     high: int = NUMBER_MAX
@@ -89,11 +89,11 @@ class Setting:
     @property
     def limits(self) -> str:
         """The allowed values as a text for users, or "" if any value of this kind is allowed."""
-        if self.kind is Kind.CHOICE:
+        if self.kind is SettingKind.CHOICE:
             return ", ".join(self.choices)
-        if self.kind is Kind.BOOL:
+        if self.kind is SettingKind.BOOL:
             return "true, false"
-        if self.kind is Kind.TEXT or self.high == NUMBER_MAX or (self.high == AGE_MAX_MS and not self.low):
+        if self.kind is SettingKind.TEXT or self.high == NUMBER_MAX or (self.high == AGE_MAX_MS and not self.low):
             return ""
         return f"{self.text(self.low)} to {self.text(self.high)}"
 
@@ -101,7 +101,7 @@ class Setting:
         """Format a setting's value as text that `parse` accepts, in the largest unit that needs no fraction."""
         if isinstance(value, bool):
             return "true" if value else "false"
-        units = {Kind.MILLISECONDS: TIME_UNITS_MS, Kind.BYTES: _BYTES}.get(self.kind, {})
+        units = {SettingKind.MILLISECONDS: TIME_UNITS_MS, SettingKind.BYTES: _BYTES}.get(self.kind, {})
         if isinstance(value, str) or not units or not value:
             return str(value)
         unit, size = next((unit, size) for unit, size in reversed(units.items()) if value % size == 0)
@@ -112,32 +112,32 @@ class Setting:
         limits.
         """
         match self.kind:
-            case Kind.TEXT:
+            case SettingKind.TEXT:
                 return text
-            case Kind.CHOICE:
+            case SettingKind.CHOICE:
                 if (word := text.lower().replace("-", "_")) in self.choices:
                     return word
                 raise ValueError(f"{self.name} must be {' or '.join(self.choices)}, not '{text}'")
-            case Kind.BOOL if text.lower() in _TRUTHS:
+            case SettingKind.BOOL if text.lower() in _TRUTHS:
                 return _TRUTHS[text.lower()]
-            case Kind.BYTES:
+            case SettingKind.BYTES:
                 units = {"": 1, **_BYTES, **_DECIMAL}
-            case Kind.MILLISECONDS:
+            case SettingKind.MILLISECONDS:
                 units = {"": 1, **TIME_UNITS_MS}
             case _:
                 units = {"": 1}
         number = _NUMBER.fullmatch(text)
-        if self.kind is Kind.BOOL or number is None or number[2] not in units:
+        if self.kind is SettingKind.BOOL or number is None or number[2] not in units:
             raise ValueError(f"{self.name} must be {self.kind.value}, not '{text}'")
         value = int(number[1]) * units[number[2]]
-        most = AGE_MAX_MS if self.kind is Kind.MILLISECONDS else NUMBER_MAX
+        most = AGE_MAX_MS if self.kind is SettingKind.MILLISECONDS else NUMBER_MAX
         if value > most:
             raise ValueError(f"{self.name} must be at most {self.text(most)}, not '{text}'")
         return value
 
     def check_type(self, value: Value) -> None:
         """Raise ValueError if `value` is a string, but the setting is a number or a bool."""
-        if isinstance(value, str) and self.kind not in (Kind.CHOICE, Kind.TEXT):
+        if isinstance(value, str) and self.kind not in (SettingKind.CHOICE, SettingKind.TEXT):
             try:
                 hint = f": write {self.parse(value)!r}"
             except ValueError:
@@ -150,7 +150,7 @@ class Setting:
         `prefix` precedes the field's path in the request, and `low` is the lower limit if another setting raises it.
         """
         low = self.low if low is None else low
-        if self.kind is Kind.CHOICE and value not in self.choices:
+        if self.kind is SettingKind.CHOICE and value not in self.choices:
             raise InvalidArgument(
                 f"{self.name} is {value!r}, but must be one of {self.limits}", field=prefix + self.path
             )
@@ -163,7 +163,7 @@ class Setting:
             raise InvalidArgument(f"{self.name} is {self.text(value)}, but must be {allowed}", field=prefix + self.path)
 
 
-def setting(default: Value, kind: Kind, help: str, **options: Any) -> Any:
+def setting(default: Value, kind: SettingKind, help: str, **options: Any) -> Any:
     """Declare a field of a dataclass of settings. `options` are further fields of `Setting`."""
     return field(default=default, metadata={"kind": kind, "help": help, **options})
 
@@ -172,7 +172,7 @@ class Schema(Generic[SettingsT]):
     """The settings that the fields of a dataclass declare, in the order of the fields."""
 
     def __init__(self, settings: type[SettingsT]) -> None:
-        self._class = settings
+        self._settings_class = settings
         declared: Iterable[Any] = fields(settings)  # type: ignore[arg-type]
         self._settings = {
             declaration.name: Setting(declaration.name, declaration.default, **declaration.metadata)
@@ -244,12 +244,12 @@ class Schema(Generic[SettingsT]):
         """
         values: dict[str, Value] = {}
         for option in self:
-            owner, name = _owner(message, option.path)
+            owner, name = _resolve_field_path(message, option.path)
             descriptor = owner.DESCRIPTOR.fields_by_name[name]
             value = getattr(owner, name)
             if not (owner.HasField(name) if descriptor.has_presence else value):
                 continue
-            if option.kind is Kind.MILLISECONDS:
+            if option.kind is SettingKind.MILLISECONDS:
                 value = min(value.seconds * 1000 + value.nanos // 1_000_000, AGE_MAX_MS)
                 if value < 0:
                     raise InvalidArgument(
@@ -278,10 +278,10 @@ class Schema(Generic[SettingsT]):
             if name not in self._settings:
                 raise InvalidArgument(self._unknown_setting_message(name), field=prefix + name)
             option = self._settings[name]
-            owner, leaf = _owner(message, option.path)
+            owner, leaf = _resolve_field_path(message, option.path)
             try:
                 option.check_type(value)
-                if option.kind is Kind.MILLISECONDS:
+                if option.kind is SettingKind.MILLISECONDS:
                     duration = getattr(owner, leaf)
                     duration.FromMilliseconds(value)
                     duration.SetInParent()
@@ -299,19 +299,19 @@ class Schema(Generic[SettingsT]):
                     f"{name} must be {option.kind.python_description}, not {value!r}", field=prefix + name
                 ) from error
 
-    def complete(self, settings: SettingsT) -> dict[str, Value]:
+    def to_full_dict(self, settings: SettingsT) -> dict[str, Value]:
         """Convert a topic's or queue's settings to a dictionary, for API responses and the controller's metadata log.
 
         Durations whose value and default are both 0 are omitted. So is any nested message, such as the backlog limit
         `depth`, in which every setting has its default.
         """
         values = {option.name: getattr(settings, option.name) for option in self}
-        written = {"", *(_parent(option.log) for option in self if values[option.name] != option.default)}
+        written = {"", *(_parent_path(option.log) for option in self if values[option.name] != option.default)}
         return {
             option.name: values[option.name]
             for option in self
-            if _parent(option.log) in written
-            and (values[option.name] or option.default or option.kind is not Kind.MILLISECONDS)
+            if _parent_path(option.log) in written
+            and (values[option.name] or option.default or option.kind is not SettingKind.MILLISECONDS)
         }
 
     # -- events of the controller's log ------------------------------------------------------------------------------
@@ -322,9 +322,9 @@ class Schema(Generic[SettingsT]):
         An optional field stays unset if its setting has the default, because nodes older than `since` do not know the
         field and must not receive it.
         """
-        for name, value in self.complete(settings).items():
+        for name, value in self.to_full_dict(settings).items():
             option = self._settings[name]
-            owner, leaf = _owner(message, option.log or name)
+            owner, leaf = _resolve_field_path(message, option.log or name)
             if owner.DESCRIPTOR.fields_by_name[leaf].has_presence and value == option.default:
                 continue
             if option.choices:
@@ -336,8 +336,8 @@ class Schema(Generic[SettingsT]):
         values: dict[str, Value] = {}
         for option in self:
             path = option.log or option.name
-            owner, leaf = _owner(message, path)
-            parent = _parent(path)
+            owner, leaf = _resolve_field_path(message, path)
+            parent = _parent_path(path)
             is_unset = bool(parent) and not message.HasField(parent)
             if is_unset or (owner.DESCRIPTOR.fields_by_name[leaf].has_presence and not owner.HasField(leaf)):
                 continue
@@ -347,17 +347,17 @@ class Schema(Generic[SettingsT]):
                     raise ValueError(f"{option.name} has the enum value {value}, which this release does not know")
                 if not value:
                     continue
-                value = bool(value - 1) if option.kind is Kind.BOOL else option.choices[value - 1]
+                value = bool(value - 1) if option.kind is SettingKind.BOOL else option.choices[value - 1]
             values[option.name] = value or option.default if option.zero_is_default else value
-        return self._class(**values)
+        return self._settings_class(**values)
 
 
-def _parent(path: str) -> str:
+def _parent_path(path: str) -> str:
     """Return the parent of a dotted field path, such as "a" for "a.b", or "" for a top-level field."""
     return path.rpartition(".")[0]
 
 
-def _owner(message: Any, path: str) -> tuple[Any, str]:
+def _resolve_field_path(message: Any, path: str) -> tuple[Any, str]:
     """Return the message, `message` or one nested in it, that has the field at `path`, and the field's name in it."""
     parent, _, name = path.rpartition(".")
     return (getattr(message, parent) if parent else message), name
@@ -372,5 +372,5 @@ def _enum_values(enum: Any, setting: Setting) -> dict[int, Value]:
     for value in enum.values:
         for position, word in enumerate(setting.choices):
             if value.name.endswith(f"_{word.upper()}"):
-                words[value.number] = bool(position) if setting.kind is Kind.BOOL else word
+                words[value.number] = bool(position) if setting.kind is SettingKind.BOOL else word
     return words

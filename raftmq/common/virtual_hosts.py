@@ -19,7 +19,7 @@ import hashlib
 import re
 from functools import lru_cache
 
-from raftmq.common.auth.acl_rules import NAME_MAX, VHOST_SEPARATOR, is_own
+from raftmq.common.auth.acl_rules import NAME_MAX, VHOST_SEPARATOR, is_internal_topic_name
 
 NAME_BYTES_MAX = 255
 """The maximum length of the name of a virtual host, which AMQP sets."""
@@ -38,7 +38,7 @@ class VirtualHost:
     def __init__(self, name: str) -> None:
         self.name = name or "/"
         escaped = re.sub(r"^_(?=_)", "_x5f_", _escape(self.name))  # An exchange's name must not begin with "__".
-        self.prefix = "" if self.name == "/" else _shorten(escaped, _PREFIX_MAX, self.name) + VHOST_SEPARATOR
+        self.prefix = "" if self.name == "/" else _shorten_with_hash(escaped, _PREFIX_MAX, self.name) + VHOST_SEPARATOR
         """The beginning of every broker name in this virtual host. It is empty for ``/``."""
 
     @staticmethod
@@ -47,10 +47,10 @@ class VirtualHost:
 
         The result's `name` is the escaped name of the virtual host.
         """
-        return _with_prefix(prefix_of(broker_name))
+        return _vhost_from_prefix(prefix_of(broker_name))
 
     @property
-    def wildcard(self) -> str:
+    def acl_wildcard(self) -> str:
         """The name in an ACL rule that matches everything in this virtual host, and nothing else."""
         return f"{self.prefix or VHOST_SEPARATOR}*"
 
@@ -88,13 +88,13 @@ def local_name(broker_name: str) -> str:
     return broker_name[broker_name.find(VHOST_SEPARATOR) + 1 :]
 
 
-def sibling_name(broker_name: str, name: str) -> str:
+def name_in_same_vhost(broker_name: str, name: str) -> str:
     """Return the internal name of the AMQP queue or exchange `name` in the same virtual host as `broker_name`."""
     return _broker_name(prefix_of(broker_name), name)
 
 
 @lru_cache(256)
-def _with_prefix(prefix: str) -> VirtualHost:
+def _vhost_from_prefix(prefix: str) -> VirtualHost:
     return VirtualHost(prefix.removesuffix(VHOST_SEPARATOR))
 
 
@@ -103,16 +103,16 @@ def _broker_name(prefix: str, name: str) -> str:
     if not name:
         return ""
     escaped = _escape(name)
-    if is_own(escaped):
+    if is_internal_topic_name(escaped):
         escaped = f"_x5f_{escaped[1:]}"
-    return _shorten(prefix + escaped, NAME_MAX, name)
+    return _shorten_with_hash(prefix + escaped, NAME_MAX, name)
 
 
 def _escape(name: str) -> str:
     return _INVALID.sub(lambda match: f"_x{ord(match[0]):x}_", name)
 
 
-def _shorten(escaped: str, length_max: int, original: str) -> str:
+def _shorten_with_hash(escaped: str, length_max: int, original: str) -> str:
     if len(escaped) <= length_max:
         return escaped
     digest = hashlib.sha256(original.encode()).hexdigest()[:_HASH_CHARACTERS]

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from raftmq.common.auth.access_keys import new_seed
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.tls import NodeFiles, any_node_name, node_name
-from raftmq.common.tls.certificate_authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use
+from raftmq.common.tls import NodeTlsFiles, node_dns_name, shared_node_dns_name
+from raftmq.common.tls.certificate_authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, CertificateUsage
 from raftmq.common.tls.certificates import Certificate, is_signed_by, parse
 from raftmq.common.tls.pem import Pems, certificates_in, keys_in, read
 from raftmq.config.loader import load
@@ -100,7 +100,9 @@ class CertificateDirectory:
             if certificate.can_serve and file not in written:  # a node that another configuration file has added
                 node_id = certificate.subject.removeprefix("node ")
                 if node_id.isdecimal() and file == (files := self.tls.files(int(node_id))).certificate:
-                    _write_node(files, authority.issue(certificate.subject, certificate.names, Use.NODE, days))
+                    _write_node(
+                        files, authority.issue(certificate.subject, certificate.names, CertificateUsage.NODE, days)
+                    )
                     written += [file, files.key]
             elif _is_bundle(file, certificate):
                 written.append(self.issue_client(authority, certificate.subject, days, file))
@@ -115,8 +117,8 @@ class CertificateDirectory:
         files = self.tls.files(node_id)
         named = filter(None, (listener.advertised_host for listener in node.entry.named_listeners.values()))
         reached = (node.entry.host, node.client_address.host, *named, "localhost", "127.0.0.1", "::1")
-        names = (node_name(node_id, cluster), any_node_name(cluster), *reached)
-        _write_node(files, authority.issue(f"node {node_id}", names, Use.NODE, days))
+        names = (node_dns_name(node_id, cluster), shared_node_dns_name(cluster), *reached)
+        _write_node(files, authority.issue(f"node {node_id}", names, CertificateUsage.NODE, days))
         return [files.certificate, files.key]
 
     def issue_client(self, authority: Authority, name: str, days: int, file: Path | None = None) -> Path:
@@ -125,7 +127,7 @@ class CertificateDirectory:
         present = _certificate_in(file)
         if not (present and present.subject == name and _is_bundle(file, present)):
             _refuse_existing(file, f"it is not the client certificate of '{name}'")
-        pems = authority.issue(name, (), Use.CLIENT, days)
+        pems = authority.issue(name, (), CertificateUsage.CLIENT, days)
         write(file, pems.key + pems.certificate + read(self.tls.ca), secret=True)
         is_found = file.suffix == ".pem" and file.parent.samefile(self.tls.ca.parent)
         if not is_found and file not in (indexed := self.external_client_files()):
@@ -163,7 +165,7 @@ def _refuse_existing(file: Path, reason: str) -> None:
         raise FileExistsError(errno.EEXIST, f"it would be overwritten, but {reason}. Move it away first", str(file))
 
 
-def _write_node(files: NodeFiles, pems: Pems) -> None:
+def _write_node(files: NodeTlsFiles, pems: Pems) -> None:
     # A node that reads the files between the two writes sees that they do not match, and waits.
     write(files.key, pems.key, secret=True)
     write(files.certificate, pems.certificate)

@@ -29,7 +29,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.common.process_layout import PROCESSES_MAX, directory_name, process_ids
 from raftmq.common.settings_schema import AGE_MAX_MS
-from raftmq.common.tls import NodeFiles
+from raftmq.common.tls import NodeTlsFiles
 from raftmq.common.tls import Tls as ClientFiles
 from raftmq.config.address import Address, is_loopback
 from raftmq.config.default_paths import ConfigError
@@ -320,9 +320,9 @@ class Tls(Model):
         """The file with the master secrets (seeds) from which the secrets of SQS access keys are derived."""
         return self.access_seed or self.ca.with_name("access.seed")
 
-    def files(self, node_id: int) -> NodeFiles:
+    def files(self, node_id: int) -> NodeTlsFiles:
         certificate, key = (Path(str(path).replace("{id}", str(node_id))) for path in (self.certificate, self.key))
-        return NodeFiles(self.ca, certificate, key)
+        return NodeTlsFiles(self.ca, certificate, key)
 
 
 def _check_user(name: str) -> str:
@@ -535,7 +535,7 @@ class NodeConfig:
         return self.entry.data
 
     @property
-    def tls_files(self) -> NodeFiles | None:
+    def tls_files(self) -> NodeTlsFiles | None:
         """The paths of the certificates that all processes of the host share, or None without TLS."""
         return None if self.cluster.tls is None else self.cluster.tls.files(self.host_id)
 

@@ -26,6 +26,6 @@ def new_machine(kind: TopicKind) -> LogMachine:
             return TransactionsMachine()
 
 
-def machine_of(group: GroupId, kind: TopicKind) -> AnyMachine:
+def new_machine_for_group(group: GroupId, kind: TopicKind) -> AnyMachine:
     """Return a new, empty state machine for any Raft group, including the controller's."""
     return MetadataMachine() if group == CONTROLLER_GROUP else new_machine(kind)

@@ -12,7 +12,7 @@ from statistics import median_low
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.health import saturation
 from raftmq.health.merge_reports import Survey
-from raftmq.health.tls_migration import commands, missing_rules, steps_before_acls, with_commands
+from raftmq.health.tls_migration import commands, missing_acl_rules, steps_before_acls, with_commands
 from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
@@ -72,7 +72,7 @@ class HealthFinding:
 
 
 @frozen
-class Snapshot:
+class ClusterSnapshot:
     """The state that a cluster's nodes reported at one moment.
 
     ``cluster`` is the state that the responses of all nodes give together. ``replicas`` has each node's own description
@@ -95,7 +95,7 @@ class Snapshot:
         return {n.info.node_id: "" for n in self.cluster.nodes if self.replicas.get(n.info.node_id) is None}
 
     @property
-    def away(self) -> list[int]:
+    def unreachable_nodes(self) -> list[int]:
         """The nodes that did not respond, and from which no other node hears."""
         heard = frozenset[int]() if self.survey is None else self.survey.indirectly_heard_nodes
         return sorted(self.silent.keys() - heard)
@@ -103,12 +103,12 @@ class Snapshot:
     @property
     def hanging_nodes(self) -> list[int]:
         """The nodes of `away` whose peer port accepts connections. They may well be running, so they are not down."""
-        return [node for node in self.away if self.survey is not None and node in self.survey.hanging]
+        return [node for node in self.unreachable_nodes if self.survey is not None and node in self.survey.hanging]
 
     @property
     def down(self) -> list[int]:
         """The nodes that show no sign of life at all."""
-        return [node for node in self.away if node not in self.hanging_nodes]
+        return [node for node in self.unreachable_nodes if node not in self.hanging_nodes]
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
@@ -120,7 +120,7 @@ class Snapshot:
             hosts.setdefault(node.info.parent_node_id or node.info.node_id, []).append(node)
         return hosts
 
-    def name_hosts(self, nodes: Sequence[int]) -> str:
+    def format_hosts(self, nodes: Sequence[int]) -> str:
         """Format node ids for a message, such as "nodes 1, 2". If all processes of a host are included, list the host
         once.
         """
@@ -133,7 +133,7 @@ class Snapshot:
         return f"node{'' if len(labels) == 1 else 's'} {', '.join(labels.values())}"
 
     @property
-    def views(self) -> Mapping[int, NodeView]:
+    def node_views(self) -> Mapping[int, NodeView]:
         """Each node's report on its own local state, by node id. Nodes that are too old to send one are omitted."""
         answers = {} if self.survey is None else self.survey.views
         return {node: answer.view for node, answer in answers.items() if answer.view is not None}
@@ -146,7 +146,7 @@ class Snapshot:
     def relayed_links(self) -> Mapping[tuple[int, int], tuple[int, ...]]:
         return {} if self.survey is None else self.survey.relayed_links
 
-    def find_broken_links(self, nodes: Collection[int]) -> list[tuple[int, int]]:
+    def unrelayed_broken_links(self, nodes: Collection[int]) -> list[tuple[int, int]]:
         """Return the broken links among `nodes` that no relay bypasses."""
         relayed = self.relayed_links
         return [link for link in self.lost if link not in relayed and set(link).issubset(nodes)]
@@ -157,7 +157,7 @@ class Snapshot:
         if not relayed.keys() >= set(links):
             return ""
         relays = sorted({relay for link in links for relay in relayed[link]})
-        return f". Their traffic is relayed by {self.name_hosts(relays)} until the link has been steady for a while"
+        return f". Their traffic is relayed by {self.format_hosts(relays)} until the link has been steady for a while"
 
     @property
     def partitions(self) -> list[tuple[TopicDescription, PartitionDescription]]:
@@ -204,7 +204,7 @@ def unready_reasons(node: ClusterNodeDescription, process: ServerDescription) ->
     return process.unready
 
 
-def health(snapshot: Snapshot) -> Health:
+def health(snapshot: ClusterSnapshot) -> Health:
     cluster = snapshot.cluster
     partitions = snapshot.partitions
     fatal = list(_fatal_problems(snapshot))
@@ -222,18 +222,18 @@ def health(snapshot: Snapshot) -> Health:
     return Health(Level.HEALTHY, reasons)
 
 
-def findings(snapshot: Snapshot) -> list[HealthFinding]:
+def findings(snapshot: ClusterSnapshot) -> list[HealthFinding]:
     """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
     return [*(HealthFinding(text, is_urgent=True) for text in _fatal_problems(snapshot)), *_nonfatal_findings(snapshot)]
 
 
-def _fatal_problems(snapshot: Snapshot) -> Iterator[str]:
+def _fatal_problems(snapshot: ClusterSnapshot) -> Iterator[str]:
     if snapshot.cluster.controller is None:
-        yield _leaderless_controller(snapshot)
+        yield _describe_leaderless_controller(snapshot)
     partitions = snapshot.partitions
     leaderless = [(topic, described) for topic, described in partitions if described.leader is None]
     if leaderless:
-        yield f"{count(len(leaderless), 'partition')} without a leader: {name_partitions(leaderless)}"
+        yield f"{count(len(leaderless), 'partition')} without a leader: {format_partition_list(leaderless)}"
     starved = [
         (topic, described)
         for topic, described in partitions
@@ -241,10 +241,10 @@ def _fatal_problems(snapshot: Snapshot) -> Iterator[str]:
     ]
     if starved:
         few = "with too few in-sync replicas to accept writes"
-        yield f"{count(len(starved), 'partition')} {few}: {name_partitions(starved)}"
+        yield f"{count(len(starved), 'partition')} {few}: {format_partition_list(starved)}"
 
 
-def _leaderless_controller(snapshot: Snapshot) -> str:
+def _describe_leaderless_controller(snapshot: ClusterSnapshot) -> str:
     """Return the health message for a controller without a leader: either the quorum is lost, or an election is
     running.
     """
@@ -252,42 +252,42 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     down = [node for node in voters if node in snapshot.down]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
         return (
-            f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller "
+            f"no quorum: {format_node_list(down)} of the {len(voters)} that elect the controller "
             f"({format_numbers(voters, ', ')}) {'is' if len(down) == 1 else 'are'} down, and nothing can be changed "
             f"until enough of them are back. If their disks are lost permanently, 'raftmq cluster recover' shows how "
             f"to continue without them"
         )
-    away = [node for node in voters if node in snapshot.away]
+    away = [node for node in voters if node in snapshot.unreachable_nodes]
     if voters and 2 * (len(voters) - len(away)) <= len(voters):
-        return f"no quorum: {name_nodes(away)} of the {len(voters)} that elect the controller cannot be heard"
+        return f"no quorum: {format_node_list(away)} of the {len(voters)} that elect the controller cannot be heard"
     empty = [node for node in voters if node not in down and _has_no_metadata(snapshot, node)]
     has_metadata = any(r.last_index for held in snapshot.replicas.values() for r in held or () if not r.group_id)
     if empty and has_metadata and 2 * (len(voters) - len(down) - len(empty)) <= len(voters):
         return (
-            f"no quorum: {name_nodes(sorted(down + empty))} of the {len(voters)} that elect the controller "
+            f"no quorum: {format_node_list(sorted(down + empty))} of the {len(voters)} that elect the controller "
             f"({format_numbers(voters, ', ')}) cannot vote, being down or having an empty disk. Start them with the "
             f"disks that they had. If those are lost permanently, 'raftmq cluster recover' shows how to continue "
             f"without them"
         )
-    if snapshot.find_broken_links(voters):
+    if snapshot.unrelayed_broken_links(voters):
         return "the controller has no leader, and links between its voters are broken: check the network and its MTU"
     return "the controller has no leader: an election is in progress"
 
 
-def _has_no_metadata(snapshot: Snapshot, node: int) -> bool:
+def _has_no_metadata(snapshot: ClusterSnapshot, node: int) -> bool:
     return any(not replica.group_id and not replica.last_index for replica in snapshot.replicas.get(node) or ())
 
 
-def _nonfatal_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
+def _nonfatal_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     cluster = snapshot.cluster
-    away = snapshot.away
+    away = snapshot.unreachable_nodes
     # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
     members = {node.info.node_id for node in cluster.nodes}
     outside = [node for node in away if node not in members and cluster.controller is not None]
     if lost := [node for node in snapshot.down if node not in outside]:
-        yield HealthFinding(f"{snapshot.name_hosts(lost)} down", lost[0], is_urgent=True)
+        yield HealthFinding(f"{snapshot.format_hosts(lost)} down", lost[0], is_urgent=True)
     if hanging := [node for node in snapshot.hanging_nodes if node not in outside]:
-        yield HealthFinding(f"{snapshot.name_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
+        yield HealthFinding(f"{snapshot.format_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
     for node in outside:
         advice = f"once it is running, add it with 'raftmq cluster add-node {node} --peer HOST:PEER_PORT'"
         yield HealthFinding(f"node {node} is not a member yet: {advice}", node)
@@ -304,13 +304,13 @@ def _nonfatal_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     if short:
         text = f"low disk space on node {format_numbers(short, ', ')}: it rejects writes"
         yield HealthFinding(text, short[0], is_urgent=True)
-    for node, view in sorted(snapshot.views.items()):
+    for node, view in sorted(snapshot.node_views.items()):
         if view.slow_sync_ms:
             yield HealthFinding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
-    damage = {text: node for node, view in sorted(snapshot.views.items(), reverse=True) for text in view.damage}
+    damage = {text: node for node, view in sorted(snapshot.node_views.items(), reverse=True) for text in view.damage}
     yield from (HealthFinding(text, node, is_urgent=True) for text, node in sorted(damage.items()))
     yield from _clock_skew_findings(snapshot)
-    yield from _on_probation(snapshot)
+    yield from _probation_findings(snapshot)
     behind = [
         (topic, described)
         for topic, described in snapshot.partitions
@@ -318,20 +318,20 @@ def _nonfatal_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
     ]
     if behind:
         on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
-        out = f"with a replica out of sync on {snapshot.name_hosts(on)}"
-        yield HealthFinding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
+        out = f"with a replica out of sync on {snapshot.format_hosts(on)}"
+        yield HealthFinding(f"{count(len(behind), 'partition')} {out}: {format_partition_list(behind)}")
     suspect = sorted(
         {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
-        | {node for node, view in snapshot.views.items() if view.suspect}
+        | {node for node, view in snapshot.node_views.items() if view.suspect}
     )
     if suspect:
         yield HealthFinding(f"suspect (may have lost synced data): node {format_numbers(suspect, ', ')}", suspect[0])
-    for node, view in sorted(snapshot.views.items()):
+    for node, view in sorted(snapshot.node_views.items()):
         if view.saturation is not None:
-            yield HealthFinding(f"node {node} is saturated: {saturation.summary(view.saturation)}", node)
+            yield HealthFinding(f"node {node} is saturated: {saturation.format_summary(view.saturation)}", node)
 
 
-def _link_findings(snapshot: Snapshot) -> Iterator[str]:
+def _link_findings(snapshot: ClusterSnapshot) -> Iterator[str]:
     """Yield a health message for each network failure between running nodes, starting with the worst affected node."""
     # Members do not connect to a node that waits to be added. Without a controller, the members may be outdated.
     members = {node.info.node_id for node in snapshot.cluster.nodes}
@@ -343,17 +343,17 @@ def _link_findings(snapshot: Snapshot) -> Iterator[str]:
         mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
         relays = snapshot.describe_relays([link for other in mutual for link in ((node, other), (other, node))])
         if len(mutual) == 1:
-            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}{relays}"
+            yield f"{format_node_list(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}{relays}"
         elif mutual:
-            yield f"node {node} and {name_nodes(mutual)} cannot reach each other, {look}{relays}"
+            yield f"node {node} and {format_node_list(mutual)} cannot reach each other, {look}{relays}"
         for source, target in sorted(lost):
             if node in (source, target) and (target, source) not in lost:
                 yield f"node {source} cannot reach node {target}, {look}{snapshot.describe_relays([(source, target)])}"
         lost = {pair for pair in lost if node not in pair}
 
 
-def _on_probation(snapshot: Snapshot) -> Iterator[HealthFinding]:
-    nodes = {node for view in snapshot.views.values() for node in view.probation_node_ids}
+def _probation_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
+    nodes = {node for view in snapshot.node_views.values() for node in view.probation_node_ids}
     for node in sorted(nodes.difference(snapshot.down)):
         yield HealthFinding(
             f"node {node} keeps falling behind: until it is steady, it is an in-sync replica only where it is needed. "
@@ -362,17 +362,17 @@ def _on_probation(snapshot: Snapshot) -> Iterator[HealthFinding]:
         )
 
 
-def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:
+def _one_view_per_host(snapshot: ClusterSnapshot) -> list[tuple[int, NodeView]]:
     """Return one node's status report per host, since the processes of a host share their certificate and clock."""
     additional = {node.info.node_id for node in snapshot.cluster.nodes if node.info.parent_node_id}
-    return [(node, view) for node, view in sorted(snapshot.views.items()) if node not in additional]
+    return [(node, view) for node, view in sorted(snapshot.node_views.items()) if node not in additional]
 
 
-def _expiring_certificates(snapshot: Snapshot) -> Iterator[HealthFinding]:
+def _expiring_certificates(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     """Report certificates that expire within `EXPIRES_SOON`. Nothing can connect to a node with an expired
     certificate.
     """
-    for node, view in _host_views(snapshot):
+    for node, view in _one_view_per_host(snapshot):
         for problem in view.certificate_problems:
             yield HealthFinding(
                 f"node {node} cannot use its certificate files, and would fail to restart: {problem}", node
@@ -386,9 +386,9 @@ def _expiring_certificates(snapshot: Snapshot) -> Iterator[HealthFinding]:
         yield HealthFinding(text, node, is_urgent=left < timedelta(days=1))
 
 
-def _clock_skew_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
+def _clock_skew_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     """Report nodes whose clock differs from those of the others."""
-    clocks = {node: view.time_ms for node, view in _host_views(snapshot) if view.time_ms}
+    clocks = {node: view.time_ms for node, view in _one_view_per_host(snapshot) if view.time_ms}
     middle = median_low(clocks.values()) if clocks else 0
     for node, time_ms in clocks.items():
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
@@ -408,7 +408,7 @@ def format_duration(milliseconds: int) -> str:
     return f"{milliseconds // 1000} s"
 
 
-def _unready_node_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
+def _unready_node_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
     node_infos = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
@@ -423,20 +423,24 @@ def _unready_node_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
             yield HealthFinding(f"node {node} fenced: the controller has not received its heartbeats", node)
 
 
-def _throttle_findings(snapshot: Snapshot) -> Iterator[HealthFinding]:
-    for view in snapshot.views.values():
+def _throttle_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
+    for view in snapshot.node_views.values():
         for throttle in view.restraints:
             whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
             text = f"{whose} {'are' if throttle.refuses else 'may soon be'} throttled: {throttle.cause}"
             yield HealthFinding(text, topic=throttle.topic, is_urgent=throttle.refuses)
 
 
-def warnings(snapshot: Snapshot) -> list[str]:
+def warnings(snapshot: ClusterSnapshot) -> list[str]:
     """Return the risks that do not make the cluster unhealthy, because no node is at fault."""
-    return [*security_warnings(snapshot), *_single_points_of_failure(snapshot), *_expiring_clients(snapshot)]
+    return [
+        *security_warnings(snapshot),
+        *_single_points_of_failure(snapshot),
+        *_expiring_client_certificates(snapshot),
+    ]
 
 
-def _single_points_of_failure(snapshot: Snapshot) -> Iterator[str]:
+def _single_points_of_failure(snapshot: ClusterSnapshot) -> Iterator[str]:
     """Name what the failure of one host would stop. With a single host, that is plain to see."""
     cluster = snapshot.cluster
     hosts = sum(not processes[0].leaving for processes in snapshot.hosts.values())
@@ -449,19 +453,19 @@ def _single_points_of_failure(snapshot: Snapshot) -> Iterator[str]:
     if cluster.version is None or cluster.version.version < CHOSEN_REPLICAS_VERSION:
         return
     fragile = [topic for topic in cluster.topics if topic.replication_factor < REDUNDANT]
-    if named := [f"{topic.name} ({count_replicas(topic)})" for topic in fragile if not topic.has_chosen_replicas]:
+    if named := [f"{topic.name} ({format_replica_count(topic)})" for topic in fragile if not topic.has_chosen_replicas]:
         yield (
             f"one failure can stop {count(len(named), 'topic')}: {_format_first_few(named)}. 'raftmq topic alter TOPIC "
             f"replication_factor={REDUNDANT}' adds replicas, and setting a lower factor accepts the risk"
         )
 
 
-def client_certificates(snapshot: Snapshot) -> dict[str, datetime]:
+def client_certificates(snapshot: ClusterSnapshot) -> dict[str, datetime]:
     """Return when the newest certificate that any node has seen of each user expires."""
-    return dict(sorted(seen for view in snapshot.views.values() for seen in view.client_certificates))
+    return dict(sorted(seen for view in snapshot.node_views.values() for seen in view.client_certificates))
 
 
-def _expiring_clients(snapshot: Snapshot) -> Iterator[str]:
+def _expiring_client_certificates(snapshot: ClusterSnapshot) -> Iterator[str]:
     expiries = sorted((expires, user) for user, expires in client_certificates(snapshot).items())
     soon = [f"{user!r} on {at:%Y-%m-%d %H:%M} UTC" for at, user in expiries if at - snapshot.taken < EXPIRES_SOON]
     if soon:
@@ -471,36 +475,36 @@ def _expiring_clients(snapshot: Snapshot) -> Iterator[str]:
         )
 
 
-def security_warnings(snapshot: Snapshot) -> list[str]:
+def security_warnings(snapshot: ClusterSnapshot) -> list[str]:
     """Return a warning if the cluster lacks authentication or ACLs, or an empty list."""
     cluster = snapshot.cluster
-    views = snapshot.views
+    views = snapshot.node_views
     if open_nodes := sorted(node for node, view in views.items() if view.open):
-        which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"
+        which = "" if len(open_nodes) == len(cluster.nodes) else f" at {format_node_list(open_nodes)}"
         return [f"unsecured{which}: anyone who can reach the client port has full access"]
     lax = sorted(
         node for node, view in views.items() if view.certificate_expires is not None and not view.enforces_permissions
     )
     if not lax:
         return []
-    which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
+    which = "" if len(lax) == len(cluster.nodes) else f" at {format_node_list(lax)}"
     line = f"no permissions{which}: anyone with a certificate has full access"
     if len(lax) < len(views):
         return [line]  # a migration is in progress: ``tls_migration.progress`` gives the next step
     if not (todo := "; ".join(steps_before_acls(views))):
         return [f"{line}. With 'permissions', no recently seen client would be rejected"]
-    return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]
+    return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_acl_rules(views)))]
 
 
 def format_numbers(values: Iterable[int], between: str = " ") -> str:
     return between.join(map(str, values))
 
 
-def name_nodes(nodes: Sequence[int], between: str = ", ") -> str:
+def format_node_list(nodes: Sequence[int], between: str = ", ") -> str:
     return f"node{'' if len(nodes) == 1 else 's'} {format_numbers(nodes, between)}"
 
 
-def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescription]]) -> str:
+def format_partition_list(partitions: Sequence[tuple[TopicDescription, PartitionDescription]]) -> str:
     """Name the first `PARTITIONS_NAMED` partitions, and count the others."""
     return _format_first_few([f"{topic.name}/{partition.partition}" for topic, partition in partitions])
 
@@ -511,7 +515,7 @@ def _format_first_few(names: Sequence[str]) -> str:
     return f"{named} and {more} more" if more > 0 else named
 
 
-def count_replicas(topic: TopicDescription) -> str:
+def format_replica_count(topic: TopicDescription) -> str:
     """Return "3 replicas", or "1 to 3 replicas" if a change of the replication factor is unfinished."""
     fewest = topic.replication_factor
     most = max((len(partition.replicas) for partition in topic.partitions), default=fewest)

@@ -66,7 +66,7 @@ class Survey:
 
 
 @frozen
-class _Claim:
+class _LeaderClaim:
     """One node's report of who leads a Raft group: `node` says that `leader` is the leader in term `epoch`."""
 
     node: int
@@ -77,7 +77,7 @@ class _Claim:
 def merge_descriptions(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
     """Merge the cluster descriptions from one or more nodes, keyed by node id, into a single description."""
     claims = [
-        _Claim(node, view.controller, view.controller_epoch)
+        _LeaderClaim(node, view.controller, view.controller_epoch)
         for node, view in views.items()
         if view.controller is not None
     ]
@@ -104,7 +104,9 @@ def newest_description(views: Mapping[int, ClusterDescription]) -> ClusterDescri
     return max((view for _, view in sorted(views.items())), key=knows)
 
 
-def _choose_leader_claim(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
+def _choose_leader_claim(
+    claims: Sequence[_LeaderClaim], views: Mapping[int, ClusterDescription]
+) -> _LeaderClaim | None:
     """Choose a Raft group's leader from the nodes' reports: the highest-term report in which a node names itself.
 
     If the leader did not respond, the claim of a node that receives its messages counts as well.
@@ -146,7 +148,7 @@ def _merge_partition(
         if partition.partition in partitions
     }
     claims = [
-        _Claim(node, described.leader, described.leader_epoch)
+        _LeaderClaim(node, described.leader, described.leader_epoch)
         for node, described in descriptions.items()
         if described.leader is not None
     ]

@@ -53,7 +53,7 @@ def cluster(wire: cluster_pb2.DescribeClusterResponse) -> ClusterDescription:
     return ClusterDescription(
         cluster_id=wire.header.cluster_id,
         name=wire.cluster_name,
-        nodes=tuple(_cluster_node(n) for n in wire.nodes),
+        nodes=tuple(_cluster_node_from_proto(n) for n in wire.nodes),
         controller=wire.controller_node_id or None,
         controller_epoch=wire.controller_epoch,
         topics=tuple(topic(t) for t in wire.topics),
@@ -77,14 +77,14 @@ def _view(node_id: int, wire: cluster_pb2.NodeView) -> NodeView:
         ),
         certificate_expires=wire.certificate_expires.ToDatetime(UTC) if wire.HasField("certificate_expires") else None,
         client_certificates=tuple(sorted((user, at.ToDatetime(UTC)) for user, at in wire.client_certificates.items())),
-        missing_rules=tuple(_missing_rule(rule) for rule in wire.missing_rules),
+        missing_rules=tuple(_missing_rule_from_proto(rule) for rule in wire.missing_rules),
     )
 
 
-def _missing_rule(wire: rules_pb2.AccessRule) -> MissingRule:
-    resource = _enum_word(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
+def _missing_rule_from_proto(wire: rules_pb2.AccessRule) -> MissingRule:
+    resource = _short_enum_name(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
     allow = tuple(
-        _enum_word(rules_pb2.AccessOperation.Name(operation), "ACCESS_OPERATION_") for operation in wire.allow
+        _short_enum_name(rules_pb2.AccessOperation.Name(operation), "ACCESS_OPERATION_") for operation in wire.allow
     )
     return MissingRule(wire.user, resource, wire.name, allow)
 
@@ -102,13 +102,13 @@ def cluster_version(wire: cluster_pb2.ClusterVersion) -> ClusterVersion:
 _DISK_LEVELS = {cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{word.upper()}"): word for word in ("ample", "low", "full")}
 
 
-def _cluster_node(wire: cluster_pb2.ClusterNode) -> ClusterNodeDescription:
+def _cluster_node_from_proto(wire: cluster_pb2.ClusterNode) -> ClusterNodeDescription:
     disk = _DISK_LEVELS.get(wire.disk_level, "")
     return from_message(ClusterNodeDescription, wire, info=node(wire.info), disk=disk, software_version="")
 
 
 def operation(wire: cluster_pb2.Operation) -> OperationDescription:
-    kind = _enum_word(cluster_pb2.OperationKind.Name(wire.kind), "OPERATION_KIND_")
+    kind = _short_enum_name(cluster_pb2.OperationKind.Name(wire.kind), "OPERATION_KIND_")
     if wire.replication_factor:
         kind = "change_replication_factor"
     elif kind == "add_node" and not wire.node_id:
@@ -117,12 +117,12 @@ def operation(wire: cluster_pb2.Operation) -> OperationDescription:
         OperationDescription,
         wire,
         kind=kind,
-        state=_enum_word(cluster_pb2.OperationState.Name(wire.state), "OPERATION_STATE_"),
+        state=_short_enum_name(cluster_pb2.OperationState.Name(wire.state), "OPERATION_STATE_"),
         plan=from_message(OperationPlan, wire.plan) if wire.HasField("plan") else None,
     )
 
 
-def _enum_word(name: str, prefix: str) -> str:
+def _short_enum_name(name: str, prefix: str) -> str:
     return name.removeprefix(prefix).lower()
 
 

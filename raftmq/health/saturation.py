@@ -27,10 +27,10 @@ def format_usage(load: UserLoad) -> str:
     return f"client {quote(load.user)} takes {taken} ({connections} {load.busiest_connection})"
 
 
-def summary(saturation: Saturation) -> str:
+def format_summary(saturation: Saturation) -> str:
     """Describe a saturation in one line, with the remedies that apply to its busiest user."""
     remedies = [ADD_MEMORY, ADD_CAPACITY] if saturation.memory_wait_ms else [ADD_CAPACITY]
-    if search := connection_search(saturation):
+    if search := connection_search_command(saturation):
         remedies.insert(0, f"find its connection with '{search}' and close it with 'raftmq connection close ID'")
     if command := quota_command(saturation):
         remedies.insert(0, f"{quota_advice(saturation)} with '{command}' (or --produce-bytes or --fetch-bytes)")
@@ -57,7 +57,7 @@ def quota_command(saturation: Saturation) -> str:
     return f"raftmq quota set {quote(busiest.user)} --requests N"
 
 
-def connection_search(saturation: Saturation) -> str:
+def connection_search_command(saturation: Saturation) -> str:
     """Return the command that shows the id of the busiest user's busiest connection, or "" if it cannot be listed."""
     if not saturation.users:
         return ""

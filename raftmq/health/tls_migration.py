@@ -42,7 +42,9 @@ def progress(views: Mapping[int, NodeView]) -> MigrationProgress | None:
         return MigrationProgress(state, f"restart them one at a time with {_BOTH}")
     if plain and both:
         state = f"enabling TLS, step 1 of 2: both TLS and plain text are accepted by {_format_nodes(both)}"
-        return MigrationProgress(state, _restart(plain, f"with {_BOTH}"), _restart(both, "without 'tls'"))
+        return MigrationProgress(
+            state, _format_restart_step(plain, f"with {_BOTH}"), _format_restart_step(both, "without 'tls'")
+        )
     if both and not secured:
         return _remaining_migration_steps(views)
     enforcing = {node for node in secured if views[node].enforces_permissions}
@@ -53,10 +55,14 @@ def progress(views: Mapping[int, NodeView]) -> MigrationProgress | None:
         how = "without 'allow_plain_text'" + " and with 'permissions'" * bool(enforcing)
         back = f"with {_BOTH}" + ", and without 'permissions'" * bool(enforcing)
         state = f"enabling TLS, step 2 of 2: TLS is required by {_format_nodes(closed)}"
-        return MigrationProgress(state, _restart(views.keys() - closed, how), _restart(closed, back))
+        return MigrationProgress(
+            state, _format_restart_step(views.keys() - closed, how), _format_restart_step(closed, back)
+        )
     state = f"permissions are enforced only by {_format_nodes(closed)}"
     return MigrationProgress(
-        state, _restart(views.keys() - closed, "with 'permissions'"), _restart(closed, "without them")
+        state,
+        _format_restart_step(views.keys() - closed, "with 'permissions'"),
+        _format_restart_step(closed, "without them"),
     )
 
 
@@ -66,7 +72,7 @@ def _remaining_migration_steps(views: Mapping[int, NodeView]) -> MigrationProgre
     """
     state = "enabling TLS, step 1 of 2 is done: all nodes accept TLS and plain text"
     if todo := "; ".join(steps_before_acls(views)):
-        return MigrationProgress(state, todo, commands=commands(missing_rules(views)))
+        return MigrationProgress(state, todo, commands=commands(missing_acl_rules(views)))
     closing = "restart the nodes one at a time without 'allow_plain_text' and with 'permissions'"
     return MigrationProgress(
         state,
@@ -85,11 +91,11 @@ def steps_before_acls(views: Mapping[int, NodeView]) -> Iterator[str]:
         yield f"certificates for the clients that used plain text within the last hour, from {_format_hosts(plain)}"
     if nameless := {host for view in views.values() for host in view.nameless_clients} - plain:
         yield f"a certificate or a login for the unauthenticated clients, from {_format_hosts(nameless)}"
-    if missing_rules(views):
+    if missing_acl_rules(views):
         yield "ACLs for the requests that 'permissions' would deny"
 
 
-def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
+def missing_acl_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
     """Return the ACL rules that clients would need if ACLs were enforced, as one rule per user and resource."""
     operations_by_rule: dict[tuple[str, str, str], dict[str, None]] = {}
     for rule in (rule for view in views.values() for rule in view.missing_rules):
@@ -117,7 +123,7 @@ def with_commands(text: str, lines: Collection[str]) -> str:
     return "\n  ".join([text + ":" * bool(shown), *shown])
 
 
-def _restart(nodes: Collection[int], how: str) -> str:
+def _format_restart_step(nodes: Collection[int], how: str) -> str:
     return f"restart {_format_nodes(nodes)}{', one at a time,' * (len(nodes) > 1)} {how}"
 
 

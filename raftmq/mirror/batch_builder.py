@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftmq.core.records.batch import FLAG_SPARSE, GAP_MAX, TIMESTAMP_MAX_MS, seal_batch
-from raftmq.mirror.source import Slice
+from raftmq.core.records.batch import FLAG_SPARSE, GAP_MAX, TIMESTAMP_MAX_MS, build_batch
+from raftmq.mirror.source import RecordSlice
 from raftmq.v1 import types_pb2
 
 BATCH_BYTES = 512 * 1024
@@ -31,11 +31,11 @@ class Append(NamedTuple):
 
 
 def parse_record(encoded: bytes) -> types_pb2.Record:
-    """Decode one serialized record that was read from the source cluster (an element of ``Slice.records``)."""
+    """Decode one serialized record that was read from the source cluster (an element of ``RecordSlice.records``)."""
     return types_pb2.RecordSet.FromString(encoded).records[0]
 
 
-def pack(source: Slice, position: int) -> Iterator[Append]:
+def pack(source: RecordSlice, position: int) -> Iterator[Append]:
     """Split the source records in `source` into batches to append to the mirrored partition, from offset `position` on.
 
     Gaps between records do not end a batch, so a compacted topic is copied in batches as large as any other.
@@ -51,14 +51,14 @@ def pack(source: Slice, position: int) -> Iterator[Append]:
         else:
             fitting = max(first + 1, bisect_right(sizes, sizes[first] + BATCH_BYTES) - 1)
             after = min(reachable, fitting, first + BATCH_RECORDS)
-            batch = _batch(position, offsets[first:after], records[first:after], source.priority)
+            batch = _build_batch(position, offsets[first:after], records[first:after], source.priority)
             append = Append(position, offsets[after - 1] + 1, batch)
             first = after
         yield append
         position = append.end_offset
 
 
-def _batch(base_offset: int, offsets: list[int], records: list[bytes], priority: int) -> types_pb2.RecordBatch:
+def _build_batch(base_offset: int, offsets: list[int], records: list[bytes], priority: int) -> types_pb2.RecordBatch:
     first_ms, last_ms = (min(max(parse_record(records[at]).timestamp_ms, 0), TIMESTAMP_MAX_MS) for at in (0, -1))
     header = types_pb2.BatchHeader(
         count=len(records), first_timestamp_ms=first_ms, last_timestamp_ms=last_ms, priority=priority
@@ -70,4 +70,4 @@ def _batch(base_offset: int, offsets: list[int], records: list[bytes], priority:
         for record, offset in zip(record_set.records, offsets, strict=True):
             record.offset_delta = offset - base_offset
         raw = record_set.SerializeToString()
-    return seal_batch(header, raw, types_pb2.CODEC_ZSTD, ZSTD_LEVEL)
+    return build_batch(header, raw, types_pb2.CODEC_ZSTD, ZSTD_LEVEL)

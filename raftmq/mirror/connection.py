@@ -10,7 +10,7 @@ from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import ANY_NAME, BASIC_RESOURCES, Resource
 from raftmq.common.rpc import Method
-from raftmq.mirror.positions import Bounds, CommittedOffset, Partition
+from raftmq.mirror.positions import CommittedOffset, OffsetRange, Partition
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS
 from raftmq.v1 import access_pb2, broker_pb2, groups_pb2, rules_pb2
 
@@ -27,13 +27,13 @@ class MirrorConnection:
 
     async def read(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send an idempotent request to any node, with retries."""
-        return await self._router.to_any(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
+        return await self._router.send_to_any_node(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
 
     async def write(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send a request to any node, and retry it only if it certainly was not applied."""
-        return await self._router.to_any(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
+        return await self._router.send_to_any_node(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
 
-    async def to_leader(
+    async def call_leader(
         self, topic: str, partition: int, method: Method[Request, Reply], request: Request, wait_ms: int = 0
     ) -> Reply:
         """Send an idempotent request to a partition's leader, with retries. `wait_ms` extends the timeout for a long
@@ -60,11 +60,12 @@ class MirrorConnection:
         denied = {rule.resource for rule in listed.rules if rules_pb2.ACCESS_OPERATION_DESCRIBE in rule.deny}
         return {resource for resource in BASIC_RESOURCES if resource.value not in allowed - denied}
 
-    async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, Bounds]:
+    async def bounds(self, topic: str, topic_id: int, partitions: Collection[int]) -> dict[int, OffsetRange]:
         request = broker_pb2.ListOffsetsRequest(topic=topic, topic_id=topic_id, partitions=partitions)
         listed = await self.read(rpc_methods.LIST_OFFSETS, request)
         return {
-            offsets.partition: Bounds(offsets.log_start_offset, offsets.high_watermark) for offsets in listed.partitions
+            offsets.partition: OffsetRange(offsets.log_start_offset, offsets.high_watermark)
+            for offsets in listed.partitions
         }
 
     async def fetch(
@@ -75,7 +76,7 @@ class MirrorConnection:
             topic=topic, topic_id=topic_id, partition=partition, offset=offset, max_bytes=max_bytes, kafka_batches=True
         )
         request.max_wait.FromMilliseconds(wait_ms)
-        return await self.to_leader(topic, partition, rpc_methods.FETCH, request, wait_ms)
+        return await self.call_leader(topic, partition, rpc_methods.FETCH, request, wait_ms)
 
     async def committed_offsets(self, group: str) -> dict[Partition, CommittedOffset]:
         """Return the committed offsets of a consumer group, without those of open transactions."""

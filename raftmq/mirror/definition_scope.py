@@ -17,7 +17,7 @@ Exported = dict[Kind, dict[Hashable, Any]]
 
 
 @dataclass(frozen=True)
-class Selection:
+class SelectedTopics:
     """The topics of a mirror in one pass."""
 
     topics: Mapping[str, SourceTopic]
@@ -28,12 +28,12 @@ class Selection:
     """The writable topics of the destination."""
 
     @cached_property
-    def prefixes(self) -> set[str]:
+    def vhost_prefixes(self) -> set[str]:
         """The prefixes of the virtual hosts of `topics`."""
         return set(map(prefix_of, self.topics))
 
     @cached_property
-    def writable_prefixes(self) -> set[str]:
+    def writable_vhost_prefixes(self) -> set[str]:
         """The prefixes of the virtual hosts of `writable`."""
         return set(map(prefix_of, self.writable))
 
@@ -43,14 +43,14 @@ class Scope:
     hosts and policies, the exchanges that lead to them, and those that get their dead letters.
     """
 
-    def __init__(self, selection: Selection, source: Exported) -> None:
+    def __init__(self, selection: SelectedTopics, source: Exported) -> None:
         self._selection = selection
         topics = selection.topics.values()
         self._policies = {(prefix_of(topic.name), *policy) for topic in topics for policy in topic.policies}
-        self._exchanges = set() if selection.is_everything else self._find_exchanges(source)
-        self._routed = {prefix_of(name) for name in self._exchanges}
+        self._exchanges = set() if selection.is_everything else self._find_exchanges_to_copy(source)
+        self._exchange_vhost_prefixes = {prefix_of(name) for name in self._exchanges}
 
-    def _find_exchanges(self, source: Exported) -> set[str]:
+    def _find_exchanges_to_copy(self, source: Exported) -> set[str]:
         feeders: dict[str, list[str]] = {}
         alternates: dict[str, list[str]] = {}
         dead_letter_exchanges = {
@@ -85,9 +85,9 @@ class Scope:
             case Kind.EXCHANGES:
                 return is_everything or item.name in self._exchanges
             case Kind.VIRTUAL_HOSTS:
-                return is_everything or item.prefix in self._selection.prefixes
+                return is_everything or item.prefix in self._selection.vhost_prefixes
             case Kind.POLICIES:
-                may_route = VirtualHost(item.vhost).prefix in self._routed
+                may_route = VirtualHost(item.vhost).prefix in self._exchange_vhost_prefixes
                 return (
                     is_everything
                     or identity in self._policies
@@ -95,7 +95,7 @@ class Scope:
                 )
         return True
 
-    def omits(self, item: Any) -> bool:
+    def omits_binding(self, item: Any) -> bool:
         """Return whether a binding of the source is left out, although its exchange is copied."""
         is_copied = self._selection.is_everything or item.exchange in self._exchanges
         is_taken_over = item.binding.topic in self._selection.writable

@@ -8,15 +8,15 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
+from raftmq.common.virtual_hosts import local_name, name_in_same_vhost, prefix_of
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
 from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unimplemented, UnknownBinding
 from raftmq.mirror import state_catalog
 from raftmq.mirror.connection import MirrorConnection
-from raftmq.mirror.definition_scope import Exported, Scope, Selection
-from raftmq.mirror.definitions import Definition, VirtualHosts
+from raftmq.mirror.definition_scope import Exported, Scope, SelectedTopics
+from raftmq.mirror.definitions import DefinitionKind, VirtualHosts
 from raftmq.mirror.findings import Finding, Kind
-from raftmq.mirror.rpc_helpers import for_each, is_transient
+from raftmq.mirror.rpc_helpers import is_transient, map_concurrently
 
 _ROUTING = (Kind.EXCHANGES, Kind.BINDINGS)
 _LISTED = ((Resource.TOPIC, Kind.TOPICS, "topics"), (Resource.GROUP, Kind.OFFSETS, "consumer groups and queue groups"))
@@ -63,10 +63,10 @@ class DefinitionSync:
     def __init__(self, source: MirrorConnection, destination: MirrorConnection, included: Collection[str]) -> None:
         self._source = source
         self._destination = destination
-        self._definitions = state_catalog.copied_definitions(included)
+        self._kinds_to_copy = state_catalog.copied_definitions(included)
         self._seen_in_source: set[Key] = set()
         """The items of the destination that the source has had."""
-        self._pending: set[Key] = set()
+        self._previously_differing: set[Key] = set()
         """The items that differed in the previous pass."""
 
     async def read_destination(self) -> Snapshot:
@@ -75,7 +75,7 @@ class DefinitionSync:
     async def _read(self, cluster: MirrorConnection) -> Snapshot:
         user = await cluster.user()
         snapshot = Snapshot({}, {}, user, await cluster.hidden_resource_kinds(user))
-        for definition in self._definitions:
+        for definition in self._kinds_to_copy:
             try:
                 snapshot.items[definition.kind] = await definition.export(cluster)
             except RaftmqError as error:
@@ -98,15 +98,15 @@ class DefinitionSync:
                 if vhost.prefix == prefix:
                     await vhosts.apply(self._destination, vhost, None)
 
-    async def copy(self, present: Snapshot, selection: Selection) -> list[Finding]:
+    async def copy(self, present: Snapshot, selection: SelectedTopics) -> list[Finding]:
         """Apply the source's definitions, and return what still differs. `present` must be older than `selection`."""
         source = await self._read(self._source)
         scope = Scope(selection, source.items)
         findings = _unreadable_kind_findings(source, selection) + _omitted_binding_findings(source, scope)
-        findings += await self._delayed_messages(source, scope, selection)
+        findings += await self._delayed_message_findings(source, scope, selection)
         seen = set[Key]()
         pending = set[Key]()
-        for definition in self._definitions:
+        for definition in self._kinds_to_copy:
             kind = definition.kind
             if kind not in source.items:
                 continue
@@ -114,7 +114,7 @@ class DefinitionSync:
                 {
                     identity: item
                     for identity, item in snapshot.items.get(kind, {}).items()
-                    if scope.covers(kind, identity, item) and not _is_about(present.user, kind, item)
+                    if scope.covers(kind, identity, item) and not _is_about_user(present.user, kind, item)
                 }
                 for snapshot in (source, present)
             )
@@ -137,15 +137,17 @@ class DefinitionSync:
                     if item_key not in source.items[kind]
                 ]
             pending |= {(kind, change.identity) for change in changes}
-            findings += await self._change_all(definition, changes, source, selection)
+            findings += await self._apply_changes(definition, changes, source, selection)
         self._seen_in_source = seen
-        self._pending = pending
+        self._previously_differing = pending
         return findings
 
-    async def _delayed_messages(self, source: Snapshot, scope: Scope, selection: Selection) -> list[Finding]:
+    async def _delayed_message_findings(
+        self, source: Snapshot, scope: Scope, selection: SelectedTopics
+    ) -> list[Finding]:
         """Report the waiting messages of delayed exchanges, if the queue that holds them is not copied."""
         holding = {
-            sibling_name(exchange.name, DELAYED_MESSAGES)
+            name_in_same_vhost(exchange.name, DELAYED_MESSAGES)
             for exchange in source.items.get(Kind.EXCHANGES, {}).values()
             if "x-delayed-type" in exchange.label and scope.covers(Kind.EXCHANGES, exchange.name, exchange)
         }
@@ -161,8 +163,8 @@ class DefinitionSync:
                 findings.append(Finding(Kind.TOPICS, f"any {text}", is_limit=True))
         return findings
 
-    async def _change_all(
-        self, definition: Definition[Any], changes: list[_Change], source: Snapshot, selection: Selection
+    async def _apply_changes(
+        self, definition: DefinitionKind[Any], changes: list[_Change], source: Snapshot, selection: SelectedTopics
     ) -> list[Finding]:
         kind = definition.kind
 
@@ -178,7 +180,7 @@ class DefinitionSync:
         async def run(change: _Change) -> Finding | None:
             item = change.present if change.wanted is None else change.wanted
             try:
-                problem = await self._change(definition, change, source, selection)
+                problem = await self._apply_change_if_safe(definition, change, source, selection)
             except RaftmqError as error:
                 problem = f"cannot be {'removed' if change.wanted is None else 'copied'}: {error.message}"
             topic = item.binding.topic if kind is Kind.BINDINGS else ""
@@ -186,16 +188,16 @@ class DefinitionSync:
 
         findings: list[Finding] = []
         for _, level in groupby(sorted(changes, key=depth), depth):
-            findings += filter(None, await for_each(level, run))
+            findings += filter(None, await map_concurrently(level, run))
         return findings
 
-    async def _change(
-        self, definition: Definition[Any], change: _Change, source: Snapshot, selection: Selection
+    async def _apply_change_if_safe(
+        self, definition: DefinitionKind[Any], change: _Change, source: Snapshot, selection: SelectedTopics
     ) -> str:
         """Make a change if that is safe. Return how the item may still differ, or "" if it does not."""
         kind, (identity, wanted, present) = definition.kind, change
-        is_in_use = definition.prefix(present if wanted is None else wanted) in selection.writable_prefixes
-        was_pending = (kind, identity) in self._pending
+        is_in_use = definition.prefix(present if wanted is None else wanted) in selection.writable_vhost_prefixes
+        was_pending = (kind, identity) in self._previously_differing
         if wanted is not None:
             if is_in_use and (present is not None or kind is Kind.POLICIES):
                 return f"{'is missing' if present is None else 'differs'}, but {_IN_USE}"
@@ -217,7 +219,7 @@ class DefinitionSync:
         return ""
 
 
-def _is_surplus(definition: Definition[Any], item: Any, selection: Selection) -> bool:
+def _is_surplus(definition: DefinitionKind[Any], item: Any, selection: SelectedTopics) -> bool:
     """Return whether an item that only the destination has is a difference. It may have been deleted in the source
     while no mirror ran.
 
@@ -229,16 +231,16 @@ def _is_surplus(definition: Definition[Any], item: Any, selection: Selection) ->
     prefix = definition.prefix(item)
     return (
         prefix is None
-        or prefix in selection.prefixes
-        or (selection.is_everything and prefix not in selection.writable_prefixes)
+        or prefix in selection.vhost_prefixes
+        or (selection.is_everything and prefix not in selection.writable_vhost_prefixes)
     )
 
 
-def _is_about(user: str, kind: Kind, item: Any) -> bool:
+def _is_about_user(user: str, kind: Kind, item: Any) -> bool:
     return bool((kind is Kind.USERS and item.name == user) or (kind is Kind.ACLS and item.user == user))
 
 
-def _unreadable_kind_findings(source: Snapshot, selection: Selection) -> list[Finding]:
+def _unreadable_kind_findings(source: Snapshot, selection: SelectedTopics) -> list[Finding]:
     """Report the kinds that the mirror may not read in the source.
 
     If no topic belongs to an AMQP or SQS queue, the mirror's user need not read exchanges and policies, so that is only
@@ -263,7 +265,7 @@ def _unreadable_kind_findings(source: Snapshot, selection: Selection) -> list[Fi
 
 def _omitted_binding_findings(source: Snapshot, scope: Scope) -> list[Finding]:
     """Name the copied exchanges that route to more in the source than this mirror copies."""
-    names = {item.exchange for item in source.items.get(Kind.BINDINGS, {}).values() if scope.omits(item)}
+    names = {item.exchange for item in source.items.get(Kind.BINDINGS, {}).values() if scope.omits_binding(item)}
     return [
         Finding(
             Kind.BINDINGS,

@@ -22,7 +22,7 @@ from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 Item = TypeVar("Item")
 
 
-class Definition(ABC, Generic[Item]):
+class DefinitionKind(ABC, Generic[Item]):
     """One kind of definition. Its methods raise RaftmqError."""
 
     kind: Kind
@@ -46,7 +46,7 @@ class Definition(ABC, Generic[Item]):
         return None
 
 
-class VirtualHosts(Definition[admin_pb2.VirtualHost]):
+class VirtualHosts(DefinitionKind[admin_pb2.VirtualHost]):
     kind = Kind.VIRTUAL_HOSTS
 
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.VirtualHost]:
@@ -77,7 +77,7 @@ class VirtualHosts(Definition[admin_pb2.VirtualHost]):
         return item.prefix
 
 
-class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
+class Exchanges(DefinitionKind[exchanges_pb2.ExchangeInfo]):
     kind = Kind.EXCHANGES
 
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, exchanges_pb2.ExchangeInfo]:
@@ -109,7 +109,7 @@ class Exchanges(Definition[exchanges_pb2.ExchangeInfo]):
         return prefix_of(item.name)
 
 
-class Bindings(Definition[exchanges_pb2.BindRequest]):
+class Bindings(DefinitionKind[exchanges_pb2.BindRequest]):
     """The bindings of all exchanges, which include SNS subscriptions."""
 
     kind = Kind.BINDINGS
@@ -141,7 +141,7 @@ class Bindings(Definition[exchanges_pb2.BindRequest]):
         return prefix_of(item.exchange)
 
 
-class Policies(Definition[admin_pb2.Policy]):
+class Policies(DefinitionKind[admin_pb2.Policy]):
     kind = Kind.POLICIES
 
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.Policy]:
@@ -163,7 +163,7 @@ class Policies(Definition[admin_pb2.Policy]):
         return VirtualHost(item.vhost).prefix
 
 
-class Users(Definition[access_pb2.User]):
+class Users(DefinitionKind[access_pb2.User]):
     """The users that have a password, with its verifiers."""
 
     kind = Kind.USERS
@@ -200,7 +200,7 @@ class Users(Definition[access_pb2.User]):
         return f"user {item.name}"
 
 
-class AccessKeys(Definition[access_pb2.AccessKey]):
+class AccessKeys(DefinitionKind[access_pb2.AccessKey]):
     """The access keys of SQS and SNS clients. Their secrets are derived from a seed file, which no call reveals, so the
     operator must copy that. The field `seed` of an item is 1 if the node that listed it has its seed, and otherwise 0.
     """
@@ -234,7 +234,7 @@ class AccessKeys(Definition[access_pb2.AccessKey]):
         return f"access key {item.key_id} of user {item.user}"
 
 
-class Acls(Definition[rules_pb2.AccessRule]):
+class Acls(DefinitionKind[rules_pb2.AccessRule]):
     kind = Kind.ACLS
 
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, rules_pb2.AccessRule]:
@@ -261,7 +261,7 @@ class Acls(Definition[rules_pb2.AccessRule]):
         return f"the ACL for {item.user} on {resource} {item.name}"
 
 
-class Quotas(Definition[admin_pb2.Quota]):
+class Quotas(DefinitionKind[admin_pb2.Quota]):
     kind = Kind.QUOTAS
 
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, admin_pb2.Quota]:

@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftmq.common import rpc_methods
-from raftmq.core.records.batch import FLAG_CONTROL, open_records
+from raftmq.core.records.batch import FLAG_CONTROL, decode_records_lazily
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import OffsetOutOfRange
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES, Append
 from raftmq.mirror.connection import MirrorConnection
-from raftmq.mirror.positions import Bounds
+from raftmq.mirror.positions import OffsetRange
 from raftmq.mirror.source import MirrorError, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2, mirrors_pb2, types_pb2
@@ -60,7 +60,7 @@ class Destination(MirrorConnection):
         if changes or request.partitions:
             await self.write(rpc_methods.ALTER_TOPIC, request)
 
-    async def last_record(self, topic: TopicDescription, partition: int, bounds: Bounds) -> LastRecord | None:
+    async def last_record(self, topic: TopicDescription, partition: int, bounds: OffsetRange) -> LastRecord | None:
         """Return a mirrored partition's last record within the offsets `bounds`, or None if there is none.
 
         The search goes back in growing steps to get past offsets without records.
@@ -70,19 +70,21 @@ class Destination(MirrorConnection):
         with suppress(OffsetOutOfRange):  # retention has just removed the rest
             while end > bounds.start:
                 first = max(bounds.start, end - step)
-                if record := await self._last_between(topic, partition, first, end):
+                if record := await self._last_record_between(topic, partition, first, end):
                     return record
                 end, step = first, step * 16
         return None
 
-    async def _last_between(self, topic: TopicDescription, partition: int, first: int, end: int) -> LastRecord | None:
+    async def _last_record_between(
+        self, topic: TopicDescription, partition: int, first: int, end: int
+    ) -> LastRecord | None:
         last = None
         while first < end:
             fetched = await self.fetch(topic.name, topic.topic_id, partition, first, BATCH_BYTES)
             for stored in reversed(fetched.batches):
                 if not stored.header.flags & FLAG_CONTROL and stored.base_offset < end:
                     stored.header.keeps_nulls = True  # as the source reads it
-                    records = open_records(stored.header, stored.records)
+                    records = decode_records_lazily(stored.header, stored.records)
                     offset = record_offsets(stored.header, records, stored.base_offset)[-1]
                     last = LastRecord(offset, records[-1], stored.append_time_ms)
                     break
@@ -103,9 +105,9 @@ class Destination(MirrorConnection):
             source_end_offset=source_end,
             mirror_source=topic.mirror_source,
         )
-        await self.to_leader(topic.name, partition, rpc_methods.APPEND_MIRRORED, request)
+        await self.call_leader(topic.name, partition, rpc_methods.APPEND_MIRRORED, request)
 
-    async def report(
+    async def report_progress(
         self,
         topic: TopicDescription,
         partition: int,
@@ -123,7 +125,7 @@ class Destination(MirrorConnection):
             failed_groups=failed_groups,
             comparison=comparison,
         )
-        await self.to_leader(topic.name, partition, rpc_methods.REPORT_SOURCE, request)
+        await self.call_leader(topic.name, partition, rpc_methods.REPORT_SOURCE, request)
 
     async def describe(self, topic: str) -> mirrors_pb2.DescribeMirrorResponse:
         return await self.read(rpc_methods.DESCRIBE_MIRROR, mirrors_pb2.DescribeMirrorRequest(topic=topic))

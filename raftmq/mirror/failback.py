@@ -28,7 +28,7 @@ from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.errors import GroupNotEmpty, UnknownGroup
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.definitions import Bindings
-from raftmq.mirror.positions import Bounds
+from raftmq.mirror.positions import OffsetRange
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.record_comparison import TopicReader, UnmatchedRecord, unmatched_records
 from raftmq.mirror.source import MirrorError, MirrorSource, SourceGroup, SourceTopic
@@ -47,7 +47,7 @@ class Archive(Protocol):
 
 
 @dataclass(frozen=True)
-class Descent:
+class FailbackTopicPair:
     """A topic of the old cluster, and its promoted copy in the new one."""
 
     old: SourceTopic
@@ -59,7 +59,7 @@ class Descent:
 
 @dataclass
 class FailbackPlan:
-    topics: list[Descent] = field(default_factory=list)
+    topics: list[FailbackTopicPair] = field(default_factory=list)
     finished: list[str] = field(default_factory=list)
     """The topics that already mirror the new cluster."""
     only_old: list[str] = field(default_factory=list)
@@ -71,7 +71,7 @@ class FailbackPlan:
 class PreparedTopic:
     """A read-only topic whose own records have been saved."""
 
-    descent: Descent
+    descent: FailbackTopicPair
     full_copy_reason: str
     """Why the topic must be replaced with an empty one, or "" if it keeps its records."""
     queue_positions: Mapping[tuple[str, int], int]
@@ -83,9 +83,9 @@ class Failback:
 
     def __init__(self, new: MirrorSource, client: Client, archive: Archive) -> None:
         assert new.cluster is not None, "only a raftmq cluster records its promotions"
-        self._new = new
+        self._new_source = new
         self._new_cluster = new.cluster
-        self._old = RaftmqSource(client)
+        self._old_source = RaftmqSource(client)
         self._old_cluster = MirrorConnection(client)
         self._archive = archive
         self._groups: list[SourceGroup] = []
@@ -94,13 +94,13 @@ class Failback:
     async def plan(self, is_selected: Callable[[str], bool]) -> FailbackPlan:
         """Find the topics to fail back, without changing anything."""
         plan = FailbackPlan()
-        copies = {topic.name: topic for topic in await self._new.topics(is_selected)}
-        for old in sorted(await self._old.topics(is_selected), key=lambda topic: topic.name):
+        copies = {topic.name: topic for topic in await self._new_source.topics(is_selected)}
+        for old in sorted(await self._old_source.topics(is_selected), key=lambda topic: topic.name):
             if (new := copies.get(old.name)) is None:
                 plan.only_old.append(old.name)
                 continue
-            old_lineage = await _lineage(self._old_cluster, old)
-            new_lineage = await _lineage(self._new_cluster, new)
+            old_lineage = await _fetch_topic_lineage(self._old_cluster, old)
+            new_lineage = await _fetch_topic_lineage(self._new_cluster, new)
             if old_lineage.mirror_source == new.identity:
                 plan.finished.append(old.name)
             elif objection := _failback_problem(old, old_lineage, new, new_lineage):
@@ -109,16 +109,16 @@ class Failback:
                 epoch = (
                     old_lineage.epoch if old_lineage.mirror_source else max(old_lineage.epoch, new_lineage.epoch) + 1
                 )
-                plan.topics.append(Descent(old, new, new_lineage.promoted_at, epoch))
+                plan.topics.append(FailbackTopicPair(old, new, new_lineage.promoted_at, epoch))
         return plan
 
-    async def prepare(self, topics: Sequence[Descent]) -> list[PreparedTopic]:
+    async def prepare(self, topics: Sequence[FailbackTopicPair]) -> list[PreparedTopic]:
         """Make the topics read-only, compare them, and save what only they have. This deletes nothing."""
         for descent in topics:
-            await self._demote(descent, PENDING + descent.new.identity)
+            await self._demote_topic(descent, PENDING + descent.new.identity)
         names = {descent.old.name for descent in topics}
-        current = {topic.name: topic for topic in await self._old.topics(names.__contains__)}
-        self._groups = await self._new.consumer_groups(names)
+        current = {topic.name: topic for topic in await self._old_source.topics(names.__contains__)}
+        self._groups = await self._new_source.consumer_groups(names)
         shared = await Bindings().export(self._new_cluster)
         self._own_bindings = [
             request for key, request in (await Bindings().export(self._old_cluster)).items() if key not in shared
@@ -126,10 +126,12 @@ class Failback:
         prepared = []
         for descent in topics:
             old = current.get(descent.old.name)
-            lineage = await _lineage(self._old_cluster, descent.old)
+            lineage = await _fetch_topic_lineage(self._old_cluster, descent.old)
             if old is None or (old.topic_id, old.partitions) != (lineage.topic_id, lineage.partitions):
                 raise _topic_changed_error(descent.old)
-            prepared.append(await self._prepare(Descent(old, descent.new, descent.promoted_at, descent.epoch)))
+            prepared.append(
+                await self._prepare_topic(FailbackTopicPair(old, descent.new, descent.promoted_at, descent.epoch))
+            )
         return prepared
 
     async def finish(self, prepared: PreparedTopic) -> None:
@@ -147,15 +149,17 @@ class Failback:
             )
             await self._old_cluster.write(rpc_methods.REPLACE_TOPIC, request)
             return
-        await self._demote(descent, PENDING + new.identity)  # fails if the topic was promoted since it was compared
+        await self._demote_topic(
+            descent, PENDING + new.identity
+        )  # fails if the topic was promoted since it was compared
         await self._rewind_offsets(old)
         for (group, partition), offset in prepared.queue_positions.items():
             await self._old_cluster.client.queues.seek(
                 old.name, group, offset, partitions=[partition], topic_id=old.topic_id
             )
-        await self._demote(descent, new.identity)
+        await self._demote_topic(descent, new.identity)
 
-    async def _demote(self, descent: Descent, source: str) -> None:
+    async def _demote_topic(self, descent: FailbackTopicPair, source: str) -> None:
         request = mirrors_pb2.DemoteTopicRequest(
             topic=descent.old.name, topic_id=descent.old.topic_id, mirror_source=source, epoch=descent.epoch
         )
@@ -163,12 +167,12 @@ class Failback:
 
     # -- comparing ---------------------------------------------------------------------------------------------------
 
-    async def _prepare(self, descent: Descent) -> PreparedTopic:
+    async def _prepare_topic(self, descent: FailbackTopicPair) -> PreparedTopic:
         old = descent.old
         new = descent.new
-        old_bounds = await self._old.bounds(old, range(old.partitions))
-        queues = await self._new.queue_positions(new)
-        new_bounds = await self._new.bounds(new, range(new.partitions))
+        old_bounds = await self._old_source.bounds(old, range(old.partitions))
+        queues = await self._new_source.queue_positions(new)
+        new_bounds = await self._new_source.bounds(new, range(new.partitions))
         if (len(old_bounds), len(new_bounds)) != (old.partitions, new.partitions):
             raise _topic_changed_error(old)
         shared_ends = dict.fromkeys(old_bounds, 0)
@@ -182,7 +186,7 @@ class Failback:
         }
 
         async def find_unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[UnmatchedRecord, None]:
-            readers = TopicReader(self._old, old), TopicReader(self._new, new)
+            readers = TopicReader(self._old_source, old), TopicReader(self._new_source, new)
             for number in sorted(old_bounds):
                 async with aclosing(
                     unmatched_records(*readers, number, offsets(number), shared_ends[number])
@@ -201,7 +205,7 @@ class Failback:
             reason = "it has more partitions than in the new cluster"
         elif any(bounds.end > shared_ends[number] for number, bounds in old_bounds.items()):
             reason = "it has offsets that were not copied before the promotion"
-        elif self._lacks_messages(old, old_bounds, new_bounds, positions):
+        elif self._lacks_needed_messages(old, old_bounds, new_bounds, positions):
             reason = "it has removed messages that groups in the new cluster have not finished"
         elif [record async for record in find_unmatched(tail) if record.has_diverged or not new.is_compacted]:
             reason = "its last records differ from those in the new cluster"
@@ -218,11 +222,11 @@ class Failback:
         )
         return PreparedTopic(descent, reason, {key: at for key, at in positions.items() if key[0] in old.queue_groups})
 
-    def _lacks_messages(
+    def _lacks_needed_messages(
         self,
         old: SourceTopic,
-        old_bounds: Mapping[int, Bounds],
-        new_bounds: Mapping[int, Bounds],
+        old_bounds: Mapping[int, OffsetRange],
+        new_bounds: Mapping[int, OffsetRange],
         positions: Mapping[tuple[str, int], int],
     ) -> bool:
         """Return whether a group of the new cluster needs a record that the old topic can no longer deliver. Queues do
@@ -269,7 +273,7 @@ class Failback:
                 raise grpc_status.from_message(response.refused[0].error)
 
 
-async def _lineage(cluster: MirrorConnection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
+async def _fetch_topic_lineage(cluster: MirrorConnection, topic: SourceTopic) -> mirrors_pb2.DescribeLineageResponse:
     request = mirrors_pb2.DescribeLineageRequest(topic=topic.name)
     lineage = await cluster.read(rpc_methods.DESCRIBE_LINEAGE, request)
     if lineage.topic_id != topic.topic_id:

@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from raftmq.core.records.protobuf_wire import encode_with_headers, varint
 from raftmq.errors import Unavailable, UnknownTopic
 from raftmq.mirror.positions import Partition
-from raftmq.mirror.source import MirrorError, Slice, SourceTopic
+from raftmq.mirror.source import MirrorError, RecordSlice, SourceTopic
 from raftmq.v1 import types_pb2
 
 BUFFER_BYTES = 16 * 1024 * 1024
@@ -39,7 +39,7 @@ _DENIED = (
 )
 
 
-def translate(error: KafkaError) -> MirrorError | Unavailable:
+def translate_kafka_error(error: KafkaError) -> MirrorError | Unavailable:
     """Convert an error of the Kafka client. All errors are retriable, except failed authentication or authorization."""
     if error.code() in _DENIED:
         return MirrorError(
@@ -55,12 +55,12 @@ def translate(error: KafkaError) -> MirrorError | Unavailable:
 
 
 @dataclass(eq=False, slots=True)
-class _Stream:
+class _PartitionBuffer:
     """The buffered records and error of one read of a Kafka partition. Each new read starts with an empty buffer."""
 
     topic: SourceTopic
     offset: int
-    buffered: Slice | None = None
+    buffered: RecordSlice | None = None
     size: int = 0
     """The memory that this stream takes of the buffer, including the slice that is being appended."""
     error: Exception | None = None
@@ -78,34 +78,34 @@ class KafkaReader:
         self, config: Mapping[str, Any], identities: Callable[[Collection[str]], Awaitable[Mapping[str, str]]]
     ) -> None:
         self._consumer = Consumer({"group.id": "raftmq-mirror", **DEFAULTS, **config, **REQUIRED})
-        self._identities = identities
+        self._fetch_topic_identities = identities
         self._thread = ThreadPoolExecutor(1, "kafka-reader")
-        self._streams: dict[Partition, _Stream] = {}
-        self._assigned: dict[Partition, _Stream] = {}
+        self._partition_buffers: dict[Partition, _PartitionBuffer] = {}
+        self._assigned_buffers: dict[Partition, _PartitionBuffer] = {}
         """The streams that the consumer reads. Only the thread uses this."""
-        self._drained = asyncio.Event()
-        self._polling: asyncio.Task[None] | None = None
+        self._buffer_drained = asyncio.Event()
+        self._poll_task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        if self._polling is not None:
-            self._polling.cancel()
-            await asyncio.wait([self._polling])
+        if self._poll_task is not None:
+            self._poll_task.cancel()
+            await asyncio.wait([self._poll_task])
         await asyncio.wrap_future(self._thread.submit(self._consumer.close))
         self._thread.shutdown()
 
     async def expect_same_topic(self, topic: SourceTopic) -> None:
         """Raise UnknownTopic if `topic` has been deleted or recreated."""
-        if error := _topic_replaced_error(topic, await self._identities([topic.name])):
+        if error := _topic_replaced_error(topic, await self._fetch_topic_identities([topic.name])):
             raise error
 
-    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
         """Yield a Kafka partition's records from `offset` on. Each item holds all records fetched since the previous
         one.
         """
         key = topic.name, partition
-        stream = self._streams[key] = _Stream(topic, offset)
-        if self._polling is None:
-            self._polling = asyncio.create_task(self._run(), name="kafka-reader")
+        stream = self._partition_buffers[key] = _PartitionBuffer(topic, offset)
+        if self._poll_task is None:
+            self._poll_task = asyncio.create_task(self._run(), name="kafka-reader")
         try:
             while True:
                 await stream.changed.wait()
@@ -114,34 +114,36 @@ class KafkaReader:
                 if source_slice is not None:
                     yield source_slice
                     stream.size -= size
-                    self._drained.set()
+                    self._buffer_drained.set()
                 if stream.error is not None:
                     raise stream.error
         finally:
-            if self._streams.get(key) is stream:
-                del self._streams[key]
-            self._drained.set()
+            if self._partition_buffers.get(key) is stream:
+                del self._partition_buffers[key]
+            self._buffer_drained.set()
 
     async def _run(self) -> None:
         while True:
-            while sum(stream.size for stream in self._streams.values()) >= BUFFER_BYTES:
-                self._drained.clear()
-                await self._drained.wait()
-            streams = {key: stream for key, stream in self._streams.items() if stream.error is None}
+            while sum(stream.size for stream in self._partition_buffers.values()) >= BUFFER_BYTES:
+                self._buffer_drained.clear()
+                await self._buffer_drained.wait()
+            streams = {key: stream for key, stream in self._partition_buffers.items() if stream.error is None}
             try:
-                await self._deliver(await asyncio.wrap_future(self._thread.submit(self._poll, streams)))
+                await self._buffer_polled_records(await asyncio.wrap_future(self._thread.submit(self._poll, streams)))
             except Exception as error:  # noqa: BLE001  the readers raise it, and start over if it is transient
                 for stream in streams.values():
-                    stream.error = translate(error.args[0]) if isinstance(error, KafkaException) else error
+                    stream.error = translate_kafka_error(error.args[0]) if isinstance(error, KafkaException) else error
                     stream.changed.set()
                 await asyncio.sleep(POLL_S)
 
-    async def _deliver(self, polled: Mapping[_Stream, tuple[Slice, Exception | None]]) -> None:
+    async def _buffer_polled_records(
+        self, polled: Mapping[_PartitionBuffer, tuple[RecordSlice, Exception | None]]
+    ) -> None:
         """Add polled records to the buffers of their partitions, unless the Kafka topic was deleted or recreated.
 
         The consumer follows a topic by name, so the topic id is checked after each poll.
         """
-        identities = await self._identities({stream.topic.name for stream in polled}) if polled else {}
+        identities = await self._fetch_topic_identities({stream.topic.name for stream in polled}) if polled else {}
         for stream, (source_slice, error) in polled.items():
             stream.error = _topic_replaced_error(stream.topic, identities)
             if stream.error is None:
@@ -153,17 +155,23 @@ class KafkaReader:
                     stream.buffered.extend(source_slice)
             stream.changed.set()
 
-    def _poll(self, streams: dict[Partition, _Stream]) -> dict[_Stream, tuple[Slice, Exception | None]]:
+    def _poll(
+        self, streams: dict[Partition, _PartitionBuffer]
+    ) -> dict[_PartitionBuffer, tuple[RecordSlice, Exception | None]]:
         """Assign the partitions in `streams` to the Kafka consumer, poll it once, and return the records of each.
 
         This runs in the polling thread.
         """
-        if ended := [key for key, stream in self._assigned.items() if streams.get(key) is not stream]:
+        if ended := [key for key, stream in self._assigned_buffers.items() if streams.get(key) is not stream]:
             self._consumer.incremental_unassign([TopicPartition(*key) for key in ended])
-            self._assigned = {key: stream for key, stream in self._assigned.items() if streams.get(key) is stream}
-        if new := [TopicPartition(*key, stream.offset) for key, stream in streams.items() if key not in self._assigned]:
+            self._assigned_buffers = {
+                key: stream for key, stream in self._assigned_buffers.items() if streams.get(key) is stream
+            }
+        if new := [
+            TopicPartition(*key, stream.offset) for key, stream in streams.items() if key not in self._assigned_buffers
+        ]:
             self._consumer.incremental_assign(new)
-        self._assigned = streams
+        self._assigned_buffers = streams
         first = self._consumer.poll(POLL_S)
         if first is None:
             return {}
@@ -182,11 +190,11 @@ def _topic_replaced_error(topic: SourceTopic, identities: Mapping[str, str]) -> 
     return UnknownTopic(f"topic {topic.name} was deleted in the source")
 
 
-def _convert_messages(partition: Partition, messages: list[Any]) -> tuple[Slice, Exception | None]:
+def _convert_messages(partition: Partition, messages: list[Any]) -> tuple[RecordSlice, Exception | None]:
     """Convert the Kafka messages of one partition to raftmq records, up to the first error. Return the records and that
     error, if any.
     """
-    source_slice = Slice(0)
+    source_slice = RecordSlice(0)
     add_offset, add_record = source_slice.offsets.append, source_slice.records.append
     failure: Exception | None = None
     for message in messages:
@@ -194,24 +202,26 @@ def _convert_messages(partition: Partition, messages: list[Any]) -> tuple[Slice,
             if error.code() == KafkaError._PARTITION_EOF:
                 source_slice.end = message.offset()
                 continue
-            failure = translate(error)
+            failure = translate_kafka_error(error)
             break
         try:
             headers = message.headers()
-            rest = b"".join([_header(name, value) for name, value in headers]) if headers else b""
+            rest = b"".join([_encode_header(name, value) for name, value in headers]) if headers else b""
         except (UnicodeError, SystemError):  # confluent-kafka raises either for such a name
             where = f"offset {message.offset()} of {partition[0]}/{partition[1]}"
             failure = MirrorError(f"a header name must be valid UTF-8, but the record at {where} has one that is not")
             break
         add_offset(message.offset())
-        add_record(encode_with_headers(message.key(), message.value(), rest + _timestamp(message.timestamp()[1])))
+        add_record(
+            encode_with_headers(message.key(), message.value(), rest + _encode_timestamp(message.timestamp()[1]))
+        )
     if source_slice.offsets:
         source_slice.end = max(source_slice.end, source_slice.offsets[-1] + 1)
     return source_slice, failure
 
 
 @lru_cache(64)
-def _timestamp(timestamp_ms: int) -> bytes:
+def _encode_timestamp(timestamp_ms: int) -> bytes:
     """Encode a Kafka timestamp as a field of ``Record``. It is cached, because many records share a millisecond."""
     if timestamp_ms > 0:
         return b"\x20" + varint(timestamp_ms)
@@ -221,15 +231,15 @@ def _timestamp(timestamp_ms: int) -> bytes:
 _NO_VALUE = types_pb2.Header(no_value=True).SerializeToString()
 
 
-def _header(name: str, value: bytes | None) -> bytes:
+def _encode_header(name: str, value: bytes | None) -> bytes:
     """Encode an element of ``Record.headers``. Protobuf's own encoder takes several times as long."""
     if value:
-        body = _header_name(name) + b"\x12" + varint(len(value)) + value
+        body = _encode_header_name(name) + b"\x12" + varint(len(value)) + value
     else:
-        body = _header_name(name) + (_NO_VALUE if value is None else b"")
+        body = _encode_header_name(name) + (_NO_VALUE if value is None else b"")
     return b"\x1a" + varint(len(body)) + body
 
 
 @lru_cache(1_000)
-def _header_name(name: str) -> bytes:
+def _encode_header_name(name: str) -> bytes:
     return types_pb2.Header(name=name).SerializeToString()

@@ -19,10 +19,10 @@ from confluent_kafka.admin import AdminClient
 from raftmq.common.settings_schema import Value
 from raftmq.errors import InvalidArgument, Unavailable
 from raftmq.mirror.findings import Finding, Kind
-from raftmq.mirror.kafka_reader import KafkaReader, translate
-from raftmq.mirror.positions import Bounds, CommittedOffset, QueuePosition
-from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
-from raftmq.mirror.source import MirrorError, Slice, SourceGroup, SourceTopic, Warn
+from raftmq.mirror.kafka_reader import KafkaReader, translate_kafka_error
+from raftmq.mirror.positions import CommittedOffset, OffsetRange, QueuePosition
+from raftmq.mirror.rpc_helpers import TIMEOUT_MS, map_concurrently
+from raftmq.mirror.source import MirrorError, RecordSlice, SourceGroup, SourceTopic, Warn
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.admin.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE
 
@@ -74,7 +74,7 @@ async def connect_kafka(addresses: str, config: Mapping[str, str], warn: Warn) -
         admin.poll(0)
         for failure in failures:
             if failure.code() == KafkaError._AUTHENTICATION:
-                raise translate(failure)
+                raise translate_kafka_error(failure)
             if "certificate verify failed" in failure.str():
                 raise cannot_connect(failure)
     if (timeout := described.exception()) is not None:
@@ -97,7 +97,7 @@ class KafkaSource:
         self._admin = admin
         self._warn = warn
         self._cluster_id = ""
-        self._reader = KafkaReader(config, self._identities)
+        self._reader = KafkaReader(config, self._fetch_topic_identities)
 
     async def close(self) -> None:
         await self._reader.close()
@@ -107,19 +107,19 @@ class KafkaSource:
         try:
             metadata = await asyncio.to_thread(self._admin.list_topics, timeout=TIMEOUT_S)
         except KafkaException as error:
-            raise translate(error.args[0]) from None
+            raise translate_kafka_error(error.args[0]) from None
         self._cluster_id = metadata.cluster_id or ""
         names = sorted(filter(is_selected, metadata.topics))
         if not names:
             return []
-        identities = await self._identities(names)
+        identities = await self._fetch_topic_identities(names)
         resources = [kafka_admin.ConfigResource("topic", name) for name in names if name in identities]
         futures = self._admin.describe_configs(resources, request_timeout=TIMEOUT_S) if resources else {}
         topics = []
         for key, future in futures.items():
             topic = SourceTopic(key.name, identities[key.name], len(metadata.topics[key.name].partitions), {})
             try:
-                settings, findings = read_configs(key.name, (await _results({key: future}))[key])
+                settings, findings = translate_topic_configs(key.name, (await _await_admin_results({key: future}))[key])
                 topics.append(replace(topic, settings=settings, findings=findings))
                 for finding in findings:
                     self._warn(finding.text)
@@ -127,36 +127,36 @@ class KafkaSource:
                 topics.append(replace(topic, failure=error))
         return topics
 
-    async def _identities(self, names: Collection[str]) -> dict[str, str]:
+    async def _fetch_topic_identities(self, names: Collection[str]) -> dict[str, str]:
         """Return a string with the cluster id and topic id for each existing topic in `names`, to detect recreation.
 
         Before Kafka 2.8, all topic ids are zero.
         """
         futures = self._admin.describe_topics(confluent_kafka.TopicCollection(list(names)), request_timeout=TIMEOUT_S)
-        described = await _results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
+        described = await _await_admin_results(futures, missing=KafkaError.UNKNOWN_TOPIC_OR_PART)
         return {
             name: f"Kafka cluster {self._cluster_id}, topic id {description.topic_id}"
             for name, description in described.items()
         }
 
-    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, OffsetRange]:
         async def offsets(spec: Any) -> dict[int, int]:
             wanted = {TopicPartition(topic.name, number): spec for number in partitions}
             futures = self._admin.list_offsets(
                 wanted, isolation_level=IsolationLevel.READ_UNCOMMITTED, request_timeout=TIMEOUT_S
             )
-            return {key.partition: result.offset for key, result in (await _results(futures)).items()}
+            return {key.partition: result.offset for key, result in (await _await_admin_results(futures)).items()}
 
         starts = await offsets(kafka_admin.OffsetSpec.earliest())
         ends = await offsets(kafka_admin.OffsetSpec.latest())
         await self._reader.expect_same_topic(topic)
-        return {number: Bounds(starts[number], max(starts[number], ends[number])) for number in partitions}
+        return {number: OffsetRange(starts[number], max(starts[number], ends[number])) for number in partitions}
 
-    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
         return self._reader.read(topic, partition, offset)
 
-    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
-        return Slice(end)
+    async def retained_queue_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> RecordSlice:
+        return RecordSlice(end)
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
         """Return Kafka's consumer groups with their committed offsets in `topics`.
@@ -168,7 +168,7 @@ class KafkaSource:
             request = [confluent_kafka.ConsumerGroupTopicPartitions(group)]
             futures = self._admin.list_consumer_group_offsets(request, request_timeout=TIMEOUT_S)
             try:
-                results = await _results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)
+                results = await _await_admin_results(futures, missing=KafkaError.GROUP_ID_NOT_FOUND)
             except MirrorError as error:  # Kafka lists all groups to a user who may describe the cluster.
                 return SourceGroup(group, False, {}, str(error), is_forbidden=True)
             except Unavailable as error:
@@ -189,11 +189,11 @@ class KafkaSource:
             }
             return SourceGroup(group, states.get(group) is ConsumerGroupState.STABLE, commits, errors)
 
-        listed = (await _results({"": self._admin.list_consumer_groups(request_timeout=TIMEOUT_S)}))[""]
+        listed = (await _await_admin_results({"": self._admin.list_consumer_groups(request_timeout=TIMEOUT_S)}))[""]
         if listed.errors:  # with a partial list, a promotion would conclude that all offsets are copied
-            raise translate(listed.errors[0])
+            raise translate_kafka_error(listed.errors[0])
         states = {group.group_id: group.state for group in listed.valid}
-        return await for_each(sorted(states.keys() | await asyncio.to_thread(self._all_group_names)), describe)
+        return await map_concurrently(sorted(states.keys() | await asyncio.to_thread(self._all_group_names)), describe)
 
     def _all_group_names(self) -> set[str]:
         """List the groups of every type. Only this deprecated call of librdkafka includes those of Kafka Streams."""
@@ -201,7 +201,7 @@ class KafkaSource:
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 return {str(group.id) for group in self._admin.list_groups(timeout=TIMEOUT_S)}
         except KafkaException as error:
-            raise translate(error.args[0]) from None
+            raise translate_kafka_error(error.args[0]) from None
 
     def queue(self, topic: SourceTopic, partition: int, group: str) -> None:
         return None
@@ -210,7 +210,7 @@ class KafkaSource:
         return {}
 
 
-def read_configs(topic: str, entries: Mapping[str, Any]) -> tuple[dict[str, Value], list[Finding]]:
+def translate_topic_configs(topic: str, entries: Mapping[str, Any]) -> tuple[dict[str, Value], list[Finding]]:
     """Translate a Kafka topic's configs to raftmq's topic settings, and report those that are not copied.
 
     Configs that take effect in raftmq are copied even if they are broker defaults.
@@ -243,7 +243,7 @@ def read_configs(topic: str, entries: Mapping[str, Any]) -> tuple[dict[str, Valu
     return {"kafka_settings": "", **topic_configs.read(configs.items(), replicas=1)}, findings
 
 
-async def _results(futures: Mapping[Any, Future[Any]], missing: int | None = None) -> dict[Any, Any]:
+async def _await_admin_results(futures: Mapping[Any, Future[Any]], missing: int | None = None) -> dict[Any, Any]:
     """Wait for the futures of an admin request. Those that fail with the error code `missing` are left out."""
     results = {}
     for key, future in futures.items():
@@ -251,5 +251,5 @@ async def _results(futures: Mapping[Any, Future[Any]], missing: int | None = Non
             results[key] = await asyncio.wrap_future(future)
         except KafkaException as error:
             if error.args[0].code() != missing:
-                raise translate(error.args[0]) from None
+                raise translate_kafka_error(error.args[0]) from None
     return results

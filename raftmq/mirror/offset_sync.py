@@ -21,7 +21,7 @@ from raftmq.errors import (
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind
 from raftmq.mirror.positions import CommittedOffset, Partition
-from raftmq.mirror.rpc_helpers import for_each, is_transient
+from raftmq.mirror.rpc_helpers import is_transient, map_concurrently
 from raftmq.mirror.source import MirrorSource, SourceGroup, Warn
 from raftmq.v1 import groups_pb2
 
@@ -30,7 +30,7 @@ COMMITS_MAX = 500
 _AHEAD = "are ahead of the source's: unless its consumers have read those records here, reset the offsets here"
 
 
-class _Changes(NamedTuple):
+class _OffsetChanges(NamedTuple):
     """The offsets to commit for one consumer group in the destination cluster, split into those that rewind it and the
     others.
     """
@@ -61,22 +61,26 @@ class OffsetCopier:
         self._source = source
         self._destination = destination
         self._warn = warn
-        self._previous: dict[str, Mapping[Partition, CommittedOffset]] = {}
+        self._last_copied_offsets: dict[str, Mapping[Partition, CommittedOffset]] = {}
         """The source's offsets when they were last copied, by group."""
 
     async def copy(self, ends: Mapping[Partition, int], topic_ids: Mapping[str, int]) -> None:
         """Copy the committed offsets of all consumer groups. `ends` says how far each partition has been copied."""
         listed = await self._source.consumer_groups(topic_ids.keys())
         groups = [group for group in listed if group.commits]
-        self._previous = {group.name: self._previous.get(group.name, group.commits) for group in groups}
-        present = dict(await for_each(groups, self._destination_offsets))
-        if any(self._changes(group, present[group.name], ends).backward for group in groups):
+        self._last_copied_offsets = {
+            group.name: self._last_copied_offsets.get(group.name, group.commits) for group in groups
+        }
+        present = dict(await map_concurrently(groups, self._destination_offsets))
+        if any(self._offset_changes(group, present[group.name], ends).backward for group in groups):
             groups = [group for group in await self._source.consumer_groups(topic_ids.keys()) if group.name in present]
 
         async def copy_group(group: SourceGroup) -> list[Finding]:
             return await self._copy_group(group, present[group.name], ends, topic_ids)
 
-        findings = [finding for group_findings in await for_each(groups, copy_group) for finding in group_findings]
+        findings = [
+            finding for group_findings in await map_concurrently(groups, copy_group) for finding in group_findings
+        ]
         unreadable = [_unreadable_finding(group) for group in listed if group.error]
         self.findings = {topic: list(unreadable) for topic in topic_ids}
         for finding in findings:
@@ -96,16 +100,16 @@ class OffsetCopier:
             return group.name, await self._destination.committed_offsets(group.name)
         return group.name, {}
 
-    def _changes(
+    def _offset_changes(
         self, group: SourceGroup, present: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]
-    ) -> _Changes:
-        changes = _Changes({}, {})
+    ) -> _OffsetChanges:
+        changes = _OffsetChanges({}, {})
         for key, commit in group.commits.items():
             if key not in ends:
                 continue
             wanted = commit._replace(offset=min(commit.offset, ends[key]))
             existing = present.get(key)
-            is_in_use = group.has_members or self._previous[group.name].get(key) != commit
+            is_in_use = group.has_members or self._last_copied_offsets[group.name].get(key) != commit
             if existing is None or wanted.offset > existing.offset:
                 changes.forward[key] = wanted
             elif is_in_use and commit.offset < existing.offset:
@@ -136,7 +140,7 @@ class OffsetCopier:
                 for topic in sorted({topic for topic, _ in keys})
             ]
 
-        changes = self._changes(group, present, ends)
+        changes = self._offset_changes(group, present, ends)
         ahead = {key for key, commit in group.commits.items() if key in present and present[key].offset > commit.offset}
         annotated = {
             key
@@ -150,7 +154,7 @@ class OffsetCopier:
         try:
             await self._commit(group.name, changes.forward, topic_ids, rewind=False)
             await self._commit(group.name, changes.backward, topic_ids, rewind=True)
-            self._previous[group.name] = group.commits
+            self._last_copied_offsets[group.name] = group.commits
             ahead -= changes.backward.keys()
         except GroupNotEmpty:
             behind = (

@@ -11,11 +11,11 @@ from raftmq.errors import MessageTooLarge, MirrorFenced, PreconditionFailed, Raf
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import pack, parse_record
 from raftmq.mirror.destination import Destination, LastRecord
-from raftmq.mirror.positions import Bounds
+from raftmq.mirror.positions import OffsetRange
 from raftmq.mirror.record_comparison import is_same_record
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, is_transient
 from raftmq.mirror.seal_renewal import SealRenewer
-from raftmq.mirror.source import MirrorError, MirrorSource, Slice, SourceChanged, SourceTopic, Warn
+from raftmq.mirror.source import MirrorError, MirrorSource, RecordSlice, SourceChanged, SourceTopic, Warn
 
 RETRY_S = 0.2
 
@@ -54,7 +54,7 @@ class PartitionCopier:
         self._partition = partition
         self._warn = warn
         self._skip_deleted = skip_deleted
-        self._seals = seals
+        self._seal_renewer = seals
         self._name = f"{topic.name}/{partition}"
 
     @property
@@ -104,7 +104,7 @@ class PartitionCopier:
             last = None
         if copied.end < bounds.start:
             await self._expect_no_loss(copied, bounds)
-            held = await self._source.held_messages(self.source_topic, partition, copied.end, bounds.start)
+            held = await self._source.retained_queue_messages(self.source_topic, partition, copied.end, bounds.start)
             if held.records:
                 await self._append(held)
         self.has_started = True
@@ -113,12 +113,12 @@ class PartitionCopier:
         async with aclosing(self._source.read(self.source_topic, partition, first)) as slices:
             async for source_slice in slices:
                 if last is not None and source_slice.end > last.offset:
-                    self._expect_same(last, source_slice)
+                    self._expect_same_last_record(last, source_slice)
                     last = None
                 await self._append(source_slice)
                 self.is_working |= last is None and (source_slice.end > copied.end or copied.end == bounds.end)
 
-    async def _expect_no_loss(self, copied: Bounds, bounds: Bounds) -> None:
+    async def _expect_no_loss(self, copied: OffsetRange, bounds: OffsetRange) -> None:
         """Raise MirrorError if the source has deleted records that the mirrored topic should have."""
         if self.source_topic.deletes_acknowledged:
             return
@@ -143,7 +143,7 @@ class PartitionCopier:
             for partition in described.partitions
         )
 
-    def _expect_same(self, last: LastRecord, source_slice: Slice) -> None:
+    def _expect_same_last_record(self, last: LastRecord, source_slice: RecordSlice) -> None:
         """Raise SourceChanged if the last copied record is missing or different in the source.
 
         A missing record is accepted if log compaction may have removed it.
@@ -160,23 +160,23 @@ class PartitionCopier:
             f"offset {last.offset}",
         )
 
-    async def _append(self, source_slice: Slice) -> None:
+    async def _append(self, source_slice: RecordSlice) -> None:
         assert self.position is not None
         self.source_end = max(self.source_end, source_slice.end)
-        if self._seals is not None:
-            await self._seals.renew(self.source_topic.name, source_slice)
+        if self._seal_renewer is not None:
+            await self._seal_renewer.renew(self.source_topic.name, source_slice)
         for append in pack(source_slice, self.position):
             await self._destination.append(self._topic, self._partition, append, self.source_end)
             self.position = append.end_offset
             self.copied_records += 0 if append.batch is None else append.batch.header.count
 
 
-async def continues_source(
+async def has_last_source_records(
     source: MirrorSource,
     destination: Destination,
     source_topic: SourceTopic,
     topic: TopicDescription,
-    source_bounds: Mapping[int, Bounds],
+    source_bounds: Mapping[int, OffsetRange],
 ) -> bool:
     """Return whether a writable topic has the last record of each source partition at its offset, as a copy has that
     was complete when it was promoted. Raises MirrorError, RaftmqError or TimeoutError if that cannot be told.
@@ -191,12 +191,12 @@ async def continues_source(
         if bounds.start == bounds.end:
             continue
         last = await destination.last_record(
-            topic, number, Bounds(max(destination_bounds[number].start, bounds.start), bounds.end)
+            topic, number, OffsetRange(max(destination_bounds[number].start, bounds.start), bounds.end)
         )
         if last is None or last.offset >= bounds.end:
             return False
         async with asyncio.timeout(TIMEOUT_MS / 1000), aclosing(source.read(source_topic, number, last.offset)) as read:
-            source_slice = await anext(read, Slice(0))
+            source_slice = await anext(read, RecordSlice(0))
         if source_slice.offsets[:1] != [last.offset] or not is_same_record(
             parse_record(source_slice.records[0]), last.record, last.append_time_ms
         ):

@@ -8,7 +8,7 @@ Partition = tuple[str, int]
 """A topic name and a partition number."""
 
 
-class Bounds(NamedTuple):
+class OffsetRange(NamedTuple):
     start: int
     end: int
     """The high watermark. Committed records behind an open transaction cannot be read yet, but they count as lag, so

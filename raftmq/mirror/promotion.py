@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, from_wire
-from raftmq.mirror.rpc_helpers import for_each
+from raftmq.mirror.rpc_helpers import map_concurrently
 from raftmq.v1 import mirrors_pb2
 
 POLL_S = 0.2
@@ -77,17 +77,17 @@ async def describe_topics(
 
     async def describe(name: str) -> TopicStatus:
         described = await destination.describe(name)
-        partitions = tuple(map(_partition, described.partitions))
+        partitions = tuple(map(_partition_status_from_proto, described.partitions))
         first = described.partitions[0]
         findings = from_wire(first.comparison) if first.HasField("comparison") else None
         if last_known and first.HasField("inherited_comparison"):
             findings = from_wire(first.inherited_comparison)
         return TopicStatus(name, described.topic_id, described.mirror_source, partitions, findings)
 
-    return await for_each(names, describe)
+    return await map_concurrently(names, describe)
 
 
-def _partition(wire: mirrors_pb2.MirroredPartition) -> PartitionStatus:
+def _partition_status_from_proto(wire: mirrors_pb2.MirroredPartition) -> PartitionStatus:
     age_ms = wire.report_age.ToMilliseconds() if wire.HasField("report_age") else None
     return PartitionStatus(
         wire.partition,
@@ -106,11 +106,11 @@ def _without_abandoned_topics(topics: Sequence[TopicStatus]) -> list[TopicStatus
     for topic in topics:
         for finding in topic.findings or ():
             if finding.kind == Kind.TOPICS and not finding.is_limit:
-                given_up[finding.topic] = min(given_up.get(finding.topic, inf), _age_ms(topic))
-    return [topic for topic in topics if given_up.get(topic.topic, inf) >= _age_ms(topic)]
+                given_up[finding.topic] = min(given_up.get(finding.topic, inf), _report_age_ms(topic))
+    return [topic for topic in topics if given_up.get(topic.topic, inf) >= _report_age_ms(topic)]
 
 
-def _age_ms(topic: TopicStatus) -> float:
+def _report_age_ms(topic: TopicStatus) -> float:
     return inf if topic.report_age_ms is None else topic.report_age_ms
 
 
@@ -132,12 +132,12 @@ def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",))
     )
 
 
-def is_compared(topics: Sequence[TopicStatus]) -> bool:
+def has_comparison(topics: Sequence[TopicStatus]) -> bool:
     """Return whether the last reports had a comparison. Mirrors and nodes of earlier releases have none."""
     return all(topic.findings is not None for topic in _without_abandoned_topics(topics))
 
 
-class Confirmation(NamedTuple):
+class MirrorWaitResult(NamedTuple):
     """The outcome of waiting for a mirror."""
 
     topics: list[TopicStatus]
@@ -149,7 +149,7 @@ class Confirmation(NamedTuple):
 
 async def wait_for_mirror(
     destination: Destination, names: Sequence[str], timeout_s: float, *, is_source_live: bool = False
-) -> Confirmation:
+) -> MirrorWaitResult:
     """Wait until a running mirror confirms that the records of the topics are copied, and its findings have settled.
 
     A lag of 0 alone proves nothing, because it refers to the source as it was at the last report. The source may also
@@ -172,7 +172,7 @@ async def wait_for_mirror(
                 waited_ms, total_ms = (loop.time() - since) * 1000, (loop.time() - began) * 1000
                 topics = await describe_topics(destination, names)
                 reported = _without_abandoned_topics(topics)
-                silent = [topic.topic for topic in reported if _age_ms(topic) >= total_ms]
+                silent = [topic.topic for topic in reported if _report_age_ms(topic) >= total_ms]
                 partitions = {
                     (topic.topic, partition.partition): partition
                     for topic in reported
@@ -183,20 +183,20 @@ async def wait_for_mirror(
                     since = loop.time()
                     reports = 0
                     ends = latest
-                elif all(_age_ms(topic) < waited_ms for topic in reported):
+                elif all(_report_age_ms(topic) < waited_ms for topic in reported):
                     since, reports, ends = loop.time(), reports + 1, latest | ends
                     subjects = {
                         (finding.kind, finding.topic, finding.group)
                         for finding in findings_of(topics)
                         if not finding.is_limit
                     }
-                    state = is_compared(topics), subjects
+                    state = has_comparison(topics), subjects
                     has_settled = state in (previous, (True, set()))
                     previous = state
                     has_caught_up = all(partition.end_offset >= ends[key] for key, partition in partitions.items())
                     if reports >= REPORTS and has_settled and has_caught_up:
-                        return Confirmation(topics, True, [])
-    return Confirmation(await describe_topics(destination, names, last_known=True), False, silent)
+                        return MirrorWaitResult(topics, True, [])
+    return MirrorWaitResult(await describe_topics(destination, names, last_known=True), False, silent)
 
 
 async def wait_until_complete(destination: Destination, names: Sequence[str], timeout_s: float) -> bool:

@@ -30,33 +30,36 @@ class Quarantine:
 
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
-        self._entries: dict[str, _Entry] = {}
+        self._failed_topics: dict[str, _Entry] = {}
 
     def __contains__(self, topic: str) -> bool:
-        return topic in self._entries
+        return topic in self._failed_topics
 
     def add(self, topic: str, failure: Failure) -> None:
-        self._entries[topic] = _Entry(failure, asyncio.get_running_loop().time() + RETRY_S)
-        self._warn(f"{_describe(topic, failure)}. The mirror retries it every {RETRY_S:g} s")
+        self._failed_topics[topic] = _Entry(failure, asyncio.get_running_loop().time() + RETRY_S)
+        self._warn(f"{_describe_failure(topic, failure)}. The mirror retries it every {RETRY_S:g} s")
 
     def release(self, topic: str) -> None:
-        if self._entries.pop(topic, None):
+        if self._failed_topics.pop(topic, None):
             self._warn(f"topic {topic} is being copied again")
 
     def keep_only(self, topics: Collection[str]) -> None:
-        self._entries = {topic: entry for topic, entry in self._entries.items() if topic in topics}
+        self._failed_topics = {topic: entry for topic, entry in self._failed_topics.items() if topic in topics}
 
-    def is_resting(self, topic: str) -> bool:
+    def is_backing_off(self, topic: str) -> bool:
         """Return whether the topic has failed too recently to be tried again."""
-        return topic in self._entries and asyncio.get_running_loop().time() < self._entries[topic].retry_at
+        return topic in self._failed_topics and asyncio.get_running_loop().time() < self._failed_topics[topic].retry_at
 
     def failure(self, topic: str) -> Failure:
-        return self._entries[topic].failure
+        return self._failed_topics[topic].failure
 
     def findings(self) -> list[Finding]:
-        return [Finding(Kind.TOPICS, _describe(topic, entry.failure), topic) for topic, entry in self._entries.items()]
+        return [
+            Finding(Kind.TOPICS, _describe_failure(topic, entry.failure), topic)
+            for topic, entry in self._failed_topics.items()
+        ]
 
 
-def _describe(topic: str, failure: Failure) -> str:
+def _describe_failure(topic: str, failure: Failure) -> str:
     hint = failure.hint if isinstance(failure, MirrorError) else ""
     return f"topic {topic} is quarantined: {failure}; {hint or _HINT}"

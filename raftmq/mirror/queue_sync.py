@@ -73,7 +73,7 @@ class _Superseded(Exception):
     """Another mirror has begun a comparison, or the standby's leader has changed."""
 
 
-class _Listing:
+class _PageListing:
     def __init__(self, wire: QueuePages) -> None:
         self.wire = wire
         self.last = wire.unread_offset >> SHIFT
@@ -124,11 +124,11 @@ class QueueCopier:
                 if (await self.copy.restart(token, position)).is_superseded:
                     raise _Superseded
                 copy_pages = await self.copy.pages()
-            return CopyResult(position, await self._copy_pages(token, _Listing(source), _Listing(copy_pages)))
+            return CopyResult(position, await self._copy_pages(token, _PageListing(source), _PageListing(copy_pages)))
         except _Superseded:
             return CopyResult(position, Differences(interrupted=1))
 
-    async def _copy_pages(self, token: bytes, source: _Listing, copy_listing: _Listing) -> Differences:
+    async def _copy_pages(self, token: bytes, source: _PageListing, copy_listing: _PageListing) -> Differences:
         pages = sorted({*source.numbers, *range(source.last, copy_listing.last + 1)})
         self._compared = {page: self._compared[page] for page in pages if page in self._compared}
         total = Differences()

@@ -9,7 +9,7 @@ from itertools import product
 
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_set
+from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, decode_record_set
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.protobuf_wire import varint
@@ -17,10 +17,10 @@ from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDe
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import MirrorConnection
-from raftmq.mirror.positions import Bounds, CommittedOffset, QueuePosition
+from raftmq.mirror.positions import CommittedOffset, OffsetRange, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
-from raftmq.mirror.rpc_helpers import for_each
-from raftmq.mirror.source import MirrorError, Slice, SourceGroup, SourceTopic
+from raftmq.mirror.rpc_helpers import map_concurrently
+from raftmq.mirror.source import MirrorError, RecordSlice, SourceGroup, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2, types_pb2
 
@@ -61,11 +61,13 @@ class RaftmqSource:
             policies[group.topic] = [(group.policy, False), (group.operator_policy, True)]
             queue_groups.setdefault(group.topic, {})[group.group] = group.settings
         return [
-            replace(self._describe(topic, queue_groups.get(topic.name, {})), policies=policies.get(topic.name, ()))
+            replace(
+                self._to_source_topic(topic, queue_groups.get(topic.name, {})), policies=policies.get(topic.name, ())
+            )
             for topic in topics
         ]
 
-    def _describe(self, topic: TopicDescription, queue_groups: Mapping[str, QueueSettings]) -> SourceTopic:
+    def _to_source_topic(self, topic: TopicDescription, queue_groups: Mapping[str, QueueSettings]) -> SourceTopic:
         settings = {
             setting.name: getattr(topic, setting.name) for setting in TOPIC_SETTINGS if setting.name not in NOT_COPIED
         }
@@ -83,10 +85,10 @@ class RaftmqSource:
             added_partitions=sum(partition.is_added for partition in topic.partitions),
         )
 
-    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]:
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, OffsetRange]:
         return await self._connection.bounds(topic.name, topic.topic_id, partitions)
 
-    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
         """Yield a source partition's records from `offset` on, until its leader changes or the offset is out of range.
 
         A new leader ends the read because a forced recovery may have truncated the log.
@@ -104,11 +106,11 @@ class RaftmqSource:
             if epoch not in (None, fetched.header.leader_epoch):
                 return
             epoch = fetched.header.leader_epoch
-            for source_slice in _slices(topic, partition, fetched, offset):
+            for source_slice in _decode_into_slices(topic, partition, fetched, offset):
                 yield source_slice
             offset = fetched.next_offset
 
-    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+    async def retained_queue_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> RecordSlice:
         """Return the scheduled, in-flight and dead-lettered messages that the source's work queues (queue groups) still
         keep after their offsets were deleted from the log.
 
@@ -124,13 +126,15 @@ class RaftmqSource:
                 peeked = await self._connection.read(rpc_methods.PEEK, request)
                 for message in peeked.messages:
                     if message.offset < end and message.HasField("record"):
-                        records_by_offset[message.offset] = _encode(topic, message.record, message.append_time_ms)
+                        records_by_offset[message.offset] = _encode_source_record(
+                            topic, message.record, message.append_time_ms
+                        )
                 request.offset = peeked.messages[-1].offset + 1 if peeked.messages else end
                 request.max_messages = PEEK_MESSAGES
         offsets = sorted(records_by_offset)
         records = [records_by_offset[offset] for offset in offsets]
         priorities = (record.priority for record in types_pb2.RecordSet.FromString(b"".join(records)).records)
-        return Slice(end, offsets, records, min(max(priorities, default=0), PRIORITY_MAX))
+        return RecordSlice(end, offsets, records, min(max(priorities, default=0), PRIORITY_MAX))
 
     async def consumer_groups(self, topics: Collection[str]) -> list[SourceGroup]:
         async def describe(group: groups_pb2.GroupListing) -> SourceGroup:
@@ -146,7 +150,7 @@ class RaftmqSource:
 
         request = groups_pb2.ListConsumerGroupsRequest()
         listed = await self._connection.read(rpc_methods.LIST_CONSUMER_GROUPS, request)
-        return await for_each(listed.groups, describe)
+        return await map_concurrently(listed.groups, describe)
 
     def queue(self, topic: SourceTopic, partition: int, group: str) -> QueueCalls:
         return QueueCalls(self._connection, topic.name, topic.topic_id, partition, group)
@@ -163,12 +167,14 @@ class RaftmqSource:
         if any(len(counts.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
             raise NotReady(f"the source has not reported the offsets of all queue groups of topic {topic.name}")
         return {
-            number: {group: _position(counted, bounds[number].end) for group, counted in groups.items()}
+            number: {
+                group: _queue_position_from_counts(counted, bounds[number].end) for group, counted in groups.items()
+            }
             for number, groups in counts.items()
         }
 
 
-def _position(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
+def _queue_position_from_counts(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
     """Convert a queue group's counts in a partition that ends at offset `end`.
 
     A node of an earlier release does not count the later finished messages. The estimate for it is too high if there
@@ -181,22 +187,24 @@ def _position(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
     return QueuePosition(counts.lowest_unfinished, finished_later, counts.parked)
 
 
-def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int) -> Iterator[Slice]:
+def _decode_into_slices(
+    topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int
+) -> Iterator[RecordSlice]:
     """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large."""
-    source_slice = Slice(offset)
+    source_slice = RecordSlice(offset)
     size = 0
     for stored in fetched.batches:
         if stored.header.flags & FLAG_CONTROL:
             continue
         if size >= BATCH_BYTES:
             yield source_slice
-            source_slice = Slice(source_slice.end)
+            source_slice = RecordSlice(source_slice.end)
             size = 0
         try:
             if crc32c(stored.records) != stored.header.crc32c:
                 raise CorruptBatch("the batch's checksum does not match")
             stored.header.keeps_nulls = True
-            record_set, raw = open_record_set(stored.header, stored.records)
+            record_set, raw = decode_record_set(stored.header, stored.records)
         except CorruptBatch as error:
             raise MirrorError(
                 f"the batch at offset {stored.base_offset} of {topic.name}/{partition} cannot be read in the source: "
@@ -207,14 +215,14 @@ def _slices(topic: SourceTopic, partition: int, fetched: broker_pb2.FetchRespons
         for at, record in zip(record_offsets(stored.header, records, stored.base_offset), records, strict=True):
             if at >= offset:
                 source_slice.offsets.append(at)
-                source_slice.records.append(_encode(topic, record, stored.append_time_ms))
+                source_slice.records.append(_encode_source_record(topic, record, stored.append_time_ms))
                 source_slice.end = at + 1
         source_slice.priority, size = max(source_slice.priority, stored.header.priority), size + len(raw)
     source_slice.end = max(source_slice.end, fetched.next_offset)
     yield source_slice
 
 
-def _encode(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:
+def _encode_source_record(topic: SourceTopic, record: types_pb2.Record, append_time_ms: int) -> bytes:
     """Serialize a source record for copying, and preserve its original append time."""
     record.ClearField("offset_delta")
     if topic.uses_append_time:

@@ -19,7 +19,7 @@ def is_same_record(source: types_pb2.Record, copy: types_pb2.Record, own_append_
     After a failback, either record may be the original. It has no `source_append_time_ms`, and with LogAppendTime its
     copy has its append time as the timestamp. Times are compared in seconds, because log compaction rounds them.
     """
-    if _content(source) != _content(copy):
+    if _comparable_content(source) != _comparable_content(copy):
         return False
     source_ms = source.source_append_time_ms
     own_ms = copy.source_append_time_ms or (own_append_time_ms if source_ms else 0)
@@ -29,7 +29,7 @@ def is_same_record(source: types_pb2.Record, copy: types_pb2.Record, own_append_
     return bool(source_ms) and has_append_time and source_ms // 1000 == own_ms // 1000
 
 
-def _content(record: types_pb2.Record) -> tuple[object, ...]:
+def _comparable_content(record: types_pb2.Record) -> tuple[object, ...]:
     headers = [(header.name, header.value) for header in record.headers if header.name not in SEAL_HEADERS]
     return record.key, record.value, headers
 
@@ -49,7 +49,7 @@ class TopicReader(NamedTuple):
             if bounds.end < end:
                 raise MirrorError(f"{self.topic.name}/{partition} was truncated while it was being read")
             if first < bounds.start:
-                held = await self.source.held_messages(self.topic, partition, first, min(bounds.start, end))
+                held = await self.source.retained_queue_messages(self.topic, partition, first, min(bounds.start, end))
                 for offset, encoded in zip(held.offsets, held.records, strict=True):
                     yield offset, parse_record(encoded)
                 first = bounds.start

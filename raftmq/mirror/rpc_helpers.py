@@ -23,7 +23,7 @@ def is_transient(error: RaftmqError) -> bool:
     return error.retriable or isinstance(error, DeadlineExceeded | UnknownTopic | UnknownPartition)
 
 
-async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
+async def map_concurrently(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
     """Return the results of `call` for all items, with a limited number in flight.
 
     A failure does not keep the other calls from running. Afterwards the first error is raised, or the first one that

@@ -10,7 +10,7 @@ from raftmq.core.records.header_signatures import replace_seal, seal_names
 from raftmq.errors import PermissionDenied, Unimplemented
 from raftmq.mirror.batch_builder import BATCH_BYTES, parse_record
 from raftmq.mirror.connection import MirrorConnection
-from raftmq.mirror.source import Slice, Warn
+from raftmq.mirror.source import RecordSlice, Warn
 from raftmq.v1 import mirrors_pb2, types_pb2
 
 RETRY_S = 30.0
@@ -29,7 +29,7 @@ class SealRenewer:
         self._warn = warn
         self._retry_at = 0.0
 
-    async def renew(self, topic: str, source_slice: Slice) -> None:
+    async def renew(self, topic: str, source_slice: RecordSlice) -> None:
         now = asyncio.get_running_loop().time()
         if now < self._retry_at:
             return
@@ -57,7 +57,7 @@ class SealRenewer:
             replace_seal(seal.name, in_order[seal.record], seal.value)
 
 
-def _sealed_record_chunks(source_slice: Slice) -> Iterator[dict[int, types_pb2.Record]]:
+def _sealed_record_chunks(source_slice: RecordSlice) -> Iterator[dict[int, types_pb2.Record]]:
     """Yield the records that have seals by their index, as many at a time as fit into a request."""
     records = dict[int, types_pb2.Record]()
     size = 0

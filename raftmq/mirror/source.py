@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 from raftmq.common.settings_schema import Value
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Finding
-from raftmq.mirror.positions import Bounds, CommittedOffset, Partition, QueuePosition
+from raftmq.mirror.positions import CommittedOffset, OffsetRange, Partition, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.settings import QueueSettings
 
@@ -75,7 +75,7 @@ def cluster_of(identity: str) -> str:
 
 
 @dataclass(slots=True)
-class Slice:
+class RecordSlice:
     """A chunk of committed records from a source partition, from the end of the previous chunk up to the offset `end`.
 
     Offsets that are not listed in `offsets` have no record.
@@ -88,7 +88,7 @@ class Slice:
     priority: int = 0
     """No record has a higher priority."""
 
-    def extend(self, following: Slice) -> None:
+    def extend(self, following: RecordSlice) -> None:
         self.end = max(self.end, following.end)
         self.offsets += following.offsets
         self.records += following.records
@@ -116,14 +116,14 @@ class MirrorSource(Protocol):
 
     async def topics(self, is_selected: Callable[[str], bool]) -> list[SourceTopic]: ...
 
-    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, Bounds]: ...
+    async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, OffsetRange]: ...
 
-    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[Slice, None]:
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
         """Yield a partition's records in chunks from `offset` on. The generator ends if the log may have been
         truncated.
         """
 
-    async def held_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> Slice:
+    async def retained_queue_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> RecordSlice:
         """Return the unacknowledged queue messages that the source still holds for the offsets [`first`, `end`).
 
         These offsets have already been deleted from the source's log.

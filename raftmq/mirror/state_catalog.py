@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import Any
 
 from raftmq.mirror import definitions
-from raftmq.mirror.definitions import Definition
+from raftmq.mirror.definitions import DefinitionKind
 from raftmq.mirror.findings import Finding, Kind
 
 
@@ -34,7 +34,7 @@ class StateCategory:
     kind: Kind
     stored_in: str
     """The fields and row kinds that hold it, separated by spaces."""
-    definition: Definition[Any] | None = None
+    definition: DefinitionKind[Any] | None = None
     """Exports and applies it. ``definition_sync`` compares it."""
     copied_by: str = ""
     """Otherwise, the module of this package that copies it."""
@@ -220,7 +220,7 @@ OPTIONS = tuple(dict.fromkeys(state.option for state in STATES if state.option))
 """The values of ``--include``."""
 
 
-def copied_definitions(included: Collection[str]) -> list[Definition[Any]]:
+def copied_definitions(included: Collection[str]) -> list[DefinitionKind[Any]]:
     """Return the definitions to copy, given the `OPTIONS` that the operator has chosen."""
     return [state.definition for state in STATES if state.definition and (not state.option or state.option in included)]
 

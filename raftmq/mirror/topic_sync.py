@@ -21,10 +21,10 @@ from raftmq.health.types import TopicDescription
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.partition_copier import PartitionCopier
-from raftmq.mirror.positions import Bounds, QueuePosition
+from raftmq.mirror.positions import OffsetRange, QueuePosition
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.queue_sync import CopyResult, Differences, QueueCopier
-from raftmq.mirror.rpc_helpers import for_each, is_transient
+from raftmq.mirror.rpc_helpers import is_transient, map_concurrently
 from raftmq.mirror.source import MirrorSource, SourceTopic
 from raftmq.settings import QueueSettings
 
@@ -131,7 +131,7 @@ class TopicSync:
 
     # -- reports -----------------------------------------------------------------------------------------------------
 
-    async def report(self, mirrored: MirroredTopic, failed_groups: int, shared: Sequence[Finding]) -> None:
+    async def report_progress(self, mirrored: MirroredTopic, failed_groups: int, shared: Sequence[Finding]) -> None:
         """Report a topic's progress with its own findings and the `shared` ones.
 
         A topic that was not compared or lacks partitions is not reported, because a promotion would conclude that
@@ -151,18 +151,23 @@ class TopicSync:
                 }
         bounds = await self._source.bounds(mirrored.source, numbers)
         name = mirrored.topic.name
-        findings = [*mirrored.findings, *_copy_differences(name, copied), *_queue_differences(name, positions), *shared]
+        findings = [
+            *mirrored.findings,
+            *_queue_copy_findings(name, copied),
+            *_redelivery_findings(name, positions),
+            *shared,
+        ]
         starts = {number: bounds[number].start for number in numbers}
         for (number, _), result in copied.items():
             starts[number] = min(starts[number], result.position)
 
         async def report(number: int) -> None:
             offsets = {group: position.offset for group, position in positions.get(number, {}).items()}
-            needed = Bounds(starts[number], bounds[number].end)
+            needed = OffsetRange(starts[number], bounds[number].end)
             with suppress(MirrorFenced):
                 await self._report_partition(mirrored, number, needed, offsets, failed_groups, findings)
 
-        await for_each(numbers, report)
+        await map_concurrently(numbers, report)
 
     async def _copy_queues(self, mirrored: MirroredTopic) -> dict[tuple[int, str], CopyResult]:
         """Copy the finished messages and dead letters of a topic's queue groups. The result leaves out the partitions
@@ -176,14 +181,14 @@ class TopicSync:
                 copy = QueueCalls(self._destination, topic.name, topic.topic_id, *key)
                 copiers[key] = before.get(key) or QueueCopier(source, copy)
         mirrored.queue_copiers = copiers
-        results = await for_each(copiers.values(), QueueCopier.run)
+        results = await map_concurrently(copiers.values(), QueueCopier.run)
         return {key: result for key, result in zip(copiers, results, strict=True) if result is not None}
 
     async def _report_partition(
         self,
         mirrored: MirroredTopic,
         number: int,
-        bounds: Bounds,
+        bounds: OffsetRange,
         positions: Mapping[str, int],
         failed_groups: int,
         findings: Sequence[Finding],
@@ -200,7 +205,9 @@ class TopicSync:
         group_positions = {group: offset for group, offset in positions.items() if group in mirrored.queue_groups}
         comparison = to_wire(findings) if number == 0 else None
         with suppress(UnknownQueueGroup):  # the partition's leader does not know a new group yet
-            await self._destination.report(topic, number, bounds.end, group_positions, failed_groups, comparison)
+            await self._destination.report_progress(
+                topic, number, bounds.end, group_positions, failed_groups, comparison
+            )
             start = min(bounds.start, copier.position or 0, *positions.values())
             if start > mirrored.deleted_before.get(number, 0):
                 with suppress(PreconditionFailed):  # a queue group that exists only here still needs the records
@@ -214,7 +221,7 @@ def _lacks_moved_keys(source: SourceTopic, copy: TopicDescription) -> bool:
     return source.is_compacted and source.added_partitions > 0 and not has_grown
 
 
-def _copy_differences(topic: str, copied: Mapping[tuple[int, str], CopyResult]) -> Iterator[Finding]:
+def _queue_copy_findings(topic: str, copied: Mapping[tuple[int, str], CopyResult]) -> Iterator[Finding]:
     totals: dict[str, Differences] = {}
     for (_, group), result in copied.items():
         totals[group] = totals.get(group, Differences()).plus(result.differences)
@@ -230,7 +237,7 @@ def _copy_differences(topic: str, copied: Mapping[tuple[int, str], CopyResult]) 
                 yield Finding(kind, f"queue group {group} of topic {topic} {text.format(count)}", topic, group)
 
 
-def _queue_differences(topic: str, positions: Mapping[int, Mapping[str, QueuePosition]]) -> Iterator[Finding]:
+def _redelivery_findings(topic: str, positions: Mapping[int, Mapping[str, QueuePosition]]) -> Iterator[Finding]:
     """Count the messages that a queue would deliver again if only its position is copied. It then continues at the
     source's first unfinished message, and treats all later ones as ready.
     """

@@ -41,7 +41,7 @@ def _raise_failure(task: asyncio.Task[Any]) -> None:
         raise error
 
 
-def log_bug(error: BaseException) -> None:
+def log_task_failure(error: BaseException) -> None:
     """Log the failure of a task that served a single call or connection."""
     _log.error("a call failed with a bug", exc_info=error)
 
@@ -86,7 +86,7 @@ class BackgroundTasks:
             self._on_error(error)
 
 
-def broken_invariant(context: dict[str, Any]) -> BaseException | None:
+def fatal_loop_error(context: dict[str, Any]) -> BaseException | None:
     """Return the error in the `context` of an event loop's exception handler if it must stop the node, or else None.
 
     That is any error of a supervised task or of one of the node's own callbacks. asyncio also reports the errors of

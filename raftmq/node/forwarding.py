@@ -15,7 +15,7 @@ from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
-from raftmq.node.broker.dispatch.forwarded_responses import count_until_sent
+from raftmq.node.broker.dispatch.forwarded_responses import reserve_memory_until_sent
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.peers import Links
@@ -76,7 +76,7 @@ class ForwardedCalls:
             if method is rpc_methods.RECEIVE:
                 scheduled = self.receives.serve(NodeId(call.from_node), scheduled)
             response = await scheduled
-            count_until_sent(self._dispatcher.budget, flow, response)
+            reserve_memory_until_sent(self._dispatcher.budget, flow, response)
         else:
             serving = self._peer_methods.call(call.method, call.request, call.remaining_ms)
             response = await (flow.run(serving) if call.flow_connection else serving)

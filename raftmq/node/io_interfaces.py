@@ -69,7 +69,7 @@ class StorageRefused(Exception):
 
 
 @frozen
-class Anchor:
+class LogAnchor:
     """The term, checksum, offset and timestamps of the entry just before the start of a log. They are kept because that
     entry itself may have been removed.
     """
@@ -81,7 +81,7 @@ class Anchor:
     wall_ms: int = 0
 
     @classmethod
-    def after(cls, entry: LogEntry) -> Anchor:
+    def after(cls, entry: LogEntry) -> LogAnchor:
         return cls(entry.term, entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)
 
 
@@ -96,7 +96,7 @@ class ReplicaRow:
     memberships: tuple[tuple[LogIndex, Membership], ...]
     commit_index: LogIndex = LogIndex(0)
     raft_start: LogIndex = LogIndex(1)
-    anchor: Anchor = Anchor()
+    anchor: LogAnchor = LogAnchor()
     log_start_offset: Offset = Offset(0)
     suspect: bool = False
     installing: Generation | None = None
@@ -210,7 +210,7 @@ class DropState:
 
 
 @frozen
-class PutHeld:
+class PutCompacted:
     """A write operation that stores key-value pairs of a replica's compacted segment, which holds the records that
     survived log compaction. A value of ``None`` deletes the key. ``records.compacted_segment`` defines the keys.
     """
@@ -220,14 +220,24 @@ class PutHeld:
 
 
 @frozen
-class PutNode:
+class PutNodeValue:
     """A write operation that stores a node-wide value, such as the cluster id, in the ``node`` column family."""
 
     name: str
     value: bytes
 
 
-WriteOp = PutEntries | TruncateFrom | TrimBefore | PutReplica | DropReplica | PutState | DropState | PutHeld | PutNode
+WriteOp = (
+    PutEntries
+    | TruncateFrom
+    | TrimBefore
+    | PutReplica
+    | DropReplica
+    | PutState
+    | DropState
+    | PutCompacted
+    | PutNodeValue
+)
 
 
 @frozen
@@ -265,7 +275,7 @@ class BatchRow:
 
 
 @frozen
-class LostTail:
+class LostWritesRecord:
     """A permanent record that this disk once lost synced writes, so it may have forgotten whole replicas and their Raft
     votes. By contrast, the ``suspect`` flag, which marks one replica as possibly missing data, is temporary.
 
@@ -286,7 +296,7 @@ class StoreIdentity:
     store_id: StoreId
     boot_count: BootCount
     suspect: bool
-    lost: LostTail | None = None
+    lost: LostWritesRecord | None = None
 
 
 class StoreReader(Protocol):
@@ -364,7 +374,7 @@ class Store(StoreReader, Protocol):
         must be called by one thread at a time. Raises StorageError.
         """
 
-    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNodeValue]) -> None:
         """Mark every replica as possibly having lost writes (``suspect``). Use this when the disk has forgotten Raft
         votes or acknowledgements in terms up to `term`. The replicas move to a term above `term`, and the next boot
         count will exceed `boot_count`. These changes and `ops` are durable when the method returns.
@@ -390,7 +400,7 @@ class SnapshotHead:
     """The running checksum of all log entries up to ``meta.index``."""
     raft_start: LogIndex
     """The index of the first entry in the sender's log, which follows ``anchor``."""
-    anchor: Anchor
+    anchor: LogAnchor
     first_index: LogIndex
     base: bytes = b""
     """The sender's encoded ``SegmentRow``, which describes what remains of the entries before ``raft_start``. It is
@@ -443,7 +453,7 @@ class Channel(IntEnum):
     BULK = 2
 
 
-class DiskLevel(IntEnum):
+class DiskSpaceLevel(IntEnum):
     """How much free space the file system with a node's data has."""
 
     AMPLE = 0
@@ -454,7 +464,7 @@ class DiskLevel(IntEnum):
 
 
 @frozen
-class LedSet:
+class LedGroupList:
     """The part of a node heartbeat that lists, with their terms, the Raft groups that the sender leads and the receiver
     replicates.
     """
@@ -477,8 +487,8 @@ class NodeHeartbeat:
 
     sequence: int
     led_version: int
-    led: LedSet | None
-    disk: DiskLevel = DiskLevel.AMPLE
+    led: LedGroupList | None
+    disk: DiskSpaceLevel = DiskSpaceLevel.AMPLE
     """How much free disk space the sender has."""
     wall_ms: int = 0
     """The sender's wall clock, or 0 if it was not sent."""
@@ -508,7 +518,7 @@ class NodeHeartbeatAck:
     led_version: int
     disputed: dict[GroupId, Term]
     takes_changes: bool = True
-    """Whether the node understands deltas. Older versions understand only a complete ``LedSet``."""
+    """Whether the node understands deltas. Older versions understand only a complete ``LedGroupList``."""
 
 
 @frozen

@@ -48,40 +48,40 @@ class MetadataFollower:
         self._queue_maintenance = queue_maintenance
         self._unused_topics = unused_topics
         self._dispatcher = dispatcher
-        self._routed = routed
-        self._is_due = False
+        self._routing_counts = routed
+        self._is_update_scheduled = False
 
-    def schedule(self) -> None:
+    def schedule_update(self) -> None:
         """Follow the controller's image once the replicas' round is over, because that creates and removes groups."""
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_update_scheduled:
+            self._is_update_scheduled = True
             asyncio.get_running_loop().call_soon(self._apply_latest_image)
 
-    def adopt(self, image: MetadataImage) -> None:
+    def adopt_image(self, image: MetadataImage) -> None:
         """Make `image` the followed one, and dial its nodes."""
         self._unused_topics.on_metadata_changed(self.image, image)
         self.image = image
         self._peers.dial_nodes(image, self._discovery.addresses)
 
     def _apply_latest_image(self) -> None:
-        self._is_due = False
+        self._is_update_scheduled = False
         image = self._controller.image
         if image is not self.image:
             are_rules_new = image.rules is not self.image.rules
-            grown = image.grown_since(self.image)
-            self._queues.end_waits(grown)
-            self._local_partitions.end_waits(set(grown))
+            grown = image.old_partitions_of_grown_topics(self.image)
+            self._queues.end_waiting_receives(grown)
+            self._local_partitions.end_waiting_fetches(set(grown))
             self._queue_maintenance.on_metadata_changed(self.image, image)
-            self._forget_deleted(self.image, image)
+            self._drop_deleted_counters(self.image, image)
             if self._replicas.probation.nodes and image.topics is not self.image.topics:
                 self._replicas.recheck_in_sync()  # a topic may now need the replicas on probation
-            self.adopt(image)
+            self.adopt_image(image)
             if are_rules_new and self._dispatcher.authorizer is not None:
                 self._dispatcher.authorizer.recheck_running_calls()
         self._reconciler.reconcile(image)
         self._controller.wake_waiting()
 
-    def _forget_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
+    def _drop_deleted_counters(self, before: MetadataImage, image: MetadataImage) -> None:
         """Drop the counters of deleted partitions, queue groups and exchanges.
 
         All counted partitions are checked, because a request may be counted just after its partition was deleted.
@@ -96,4 +96,4 @@ class MetadataFollower:
                     traffic.forget(group)
         for old, new in differences(before.exchanges, image.exchanges):
             if old is not None and new is None:
-                self._routed.forget(old.name)
+                self._routing_counts.forget(old.name)

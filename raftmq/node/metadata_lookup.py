@@ -12,7 +12,7 @@ from raftmq.common.ids import (
 )
 from raftmq.errors import NotReady
 from raftmq.node.controller.controller import Controller
-from raftmq.node.queues.maintenance import TopicGroups
+from raftmq.node.queues.maintenance import TopicQueueGroups
 from raftmq.node.queues.settings import SettingsContext
 
 
@@ -53,7 +53,7 @@ class MetadataLookup:
         located = image.partition(group)
         return [] if located is None else [QueueId(record.id) for record in image.queue_groups_of(located[0].topic_id)]
 
-    def find_queue_groups(self, group: GroupId) -> TopicGroups | None:
+    def find_queue_groups(self, group: GroupId) -> TopicQueueGroups | None:
         """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the
         partition is unknown or this node's metadata may be outdated.
         """
@@ -62,9 +62,9 @@ class MetadataLookup:
         if located is None or not self._controller().is_current():
             return None
         topic, _ = located
-        return TopicGroups(self._controller().queue_groups.for_topic(topic.topic_id), image.next_queue_group_id)
+        return TopicQueueGroups(self._controller().queue_groups.for_topic(topic.topic_id), image.next_queue_group_id)
 
-    def require_rules(self) -> Rules:
+    def require_acl_rules(self) -> Rules:
         """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it
         started, because older rules may allow what has since been revoked."""
         if not self._controller().was_current():

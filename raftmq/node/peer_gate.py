@@ -12,14 +12,14 @@ from raftmq.common.ids import (
     StoreId,
 )
 from raftmq.common.protobuf_conversion import to_fields
-from raftmq.core.metadata.cluster_operations import is_given_up
+from raftmq.core.metadata.cluster_operations import is_declared_lost
 from raftmq.core.metadata.image import MetadataImage, is_vacant
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.disk_rollback_detection import DiskEpochs
-from raftmq.node.controller.first_start import FirstStart
+from raftmq.node.controller.first_start import RestoreAgingHold
 from raftmq.node.controller.peer_addresses import PeerDiscovery
-from raftmq.node.controller.recovery import Recovery
+from raftmq.node.controller.recovery import QuorumRecovery
 from raftmq.node.io_interfaces import Channel, Frame, PeerInfo
 from raftmq.node.metadata_follower import MetadataFollower
 from raftmq.node.peers import Links, PeerLinks
@@ -41,21 +41,21 @@ class PeerGate:
         follower: MetadataFollower,
         discovery: PeerDiscovery,
         epochs: DiskEpochs,
-        recovery: Recovery,
-        first_start: FirstStart,
+        recovery: QuorumRecovery,
+        first_start: RestoreAgingHold,
     ) -> None:
         self._replicas = replicas
         self._controller = controller
         self._links = links
         self._peers = peers
-        self._follower = follower
+        self._metadata_follower = follower
         self._discovery = discovery
-        self._epochs = epochs
+        self._disk_epochs = epochs
         self._recovery = recovery
-        self._first_start = first_start
-        self._open_image: MetadataImage | None = None
+        self._restore_aging_hold = first_start
+        self._image_without_removals: MetadataImage | None = None
         """The last image in which no node is removed. While it is current, frames need no check of their sender."""
-        self._boots: dict[NodeId, BootCount] = {}
+        self._peer_boot_counts: dict[NodeId, BootCount] = {}
 
     def has_removed(self, node: NodeId) -> bool:
         """Return whether `node` was removed from the cluster. Its certificate may still be valid, but grants no access.
@@ -66,8 +66,8 @@ class PeerGate:
         `node` as the controller leader or, while there is no leader, list it during peer discovery
         (``controller.peer_addresses``).
         """
-        has_read = self._controller.has_read()
-        if has_read and not self._follower.image.has_removed(node):
+        has_read = self._controller.has_replayed_log()
+        if has_read and not self._metadata_follower.image.has_removed(node):
             return False
         group = self._replicas.group(CONTROLLER_GROUP)
         if group is None or any(member.node == node for member in group.node.membership.all):
@@ -76,15 +76,17 @@ class PeerGate:
         return (leader is None or leader[0] != node) and node not in self._discovery.members
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        if self._follower.image is not self._open_image:
-            if self.has_removed(peer.node) or (self._follower.image.removed and self._recovery.is_lost_disk(peer)):
+        if self._metadata_follower.image is not self._image_without_removals:
+            if self.has_removed(peer.node) or (
+                self._metadata_follower.image.removed and self._recovery.is_lost_disk(peer)
+            ):
                 return
-            if self._controller.has_read() and not self._follower.image.removed:
-                self._open_image = self._follower.image
-        self._epochs.on_frame(peer, frame)
-        if self._boots.get(peer.node) != peer.boot:
+            if self._controller.has_replayed_log() and not self._metadata_follower.image.removed:
+                self._image_without_removals = self._metadata_follower.image
+        self._disk_epochs.on_frame(peer, frame)
+        if self._peer_boot_counts.get(peer.node) != peer.boot:
             # The peer has just come up, so this node's links to it can reconnect without their backoff.
-            self._boots[peer.node] = peer.boot
+            self._peer_boot_counts[peer.node] = peer.boot
             self._links.redial_now(peer.node)
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
@@ -101,15 +103,15 @@ class PeerGate:
         sender = getattr(request, "from")  # a keyword in Python
         image = self._controller.image
         disk = ReplicaId(NodeId(sender.node), StoreId(sender.store))
-        if request.HasField("at") and request.seed_digest == self._first_start.formation.seed_digest:
-            self._peers.addresses.report(
+        if request.HasField("at") and request.seed_digest == self._restore_aging_hold.formation.seed_digest:
+            self._peers.addresses.note_reported_address(
                 NodeId(sender.node), request.at.peer_host, request.at.peer_port, self._peers.list_unreached()
             )
-        answer = self._first_start.formation.identify_response(
+        answer = self._restore_aging_hold.formation.identify_response(
             self._replicas.me,
-            admits_you=image.admits(disk) and self._controller.is_current(),
-            # A node whose disk was declared lost receives a separate notice from ``Recovery.is_lost_disk``.
-            removed_you=disk in image.removed and not is_given_up(image, disk),
+            admits_you=image.is_member_or_joining(disk) and self._controller.is_current(),
+            # A node whose disk was declared lost receives a separate notice from ``QuorumRecovery.is_lost_disk``.
+            removed_you=disk in image.removed and not is_declared_lost(image, disk),
             nodes=[
                 peer_pb2.NodeAddress(node=node, peer_host=host, peer_port=port)
                 for node, (host, port) in sorted(self._peers.addresses.shared_addresses().items())
@@ -119,6 +121,6 @@ class PeerGate:
         )
         if request.lost_history:
             answer.newest_term = self._replicas.newest_term
-            if (epoch := self._epochs.witnessed_epoch(StoreId(sender.store))) is not None:
+            if (epoch := self._disk_epochs.witnessed_epoch(StoreId(sender.store))) is not None:
                 answer.witnessed.CopyFrom(peer_pb2.DiskEpoch(**to_fields(epoch)))
         return answer

@@ -13,7 +13,7 @@ from raftmq.common.ids import (
 from raftmq.config import Address, NodeConfig
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.controller.cluster_bootstrap import Formation, ask_all
+from raftmq.node.controller.cluster_bootstrap import ClusterIdentity, identify_peers
 from raftmq.node.controller.peer_addresses import PeerAddresses
 from raftmq.node.io_interfaces import SnapshotPart, Transport
 from raftmq.node.replica.local_replicas import LocalReplicas
@@ -48,17 +48,17 @@ class PeerLinks:
     def __init__(
         self,
         config: NodeConfig,
-        formation: Formation,
+        formation: ClusterIdentity,
         links: Links,
         replicas: LocalReplicas,
         accepts: Callable[[str, int], Awaitable[bool]],
     ) -> None:
         self.addresses = PeerAddresses(config)
         self._config = config
-        self._formation = formation
+        self._cluster_identity = formation
         self._links = links
         self._replicas = replicas
-        self._accepts = accepts
+        self._accepts_connections = accepts
 
     def dial_nodes(self, image: MetadataImage, discovered: Mapping[NodeId, tuple[str, int]]) -> None:
         """Dial the nodes of `image`, and the `discovered` ones that it does not have yet."""
@@ -99,12 +99,12 @@ class PeerLinks:
     async def identify_all(self) -> dict[NodeId, peer_pb2.IdentifyResponse | None]:
         """Return each peer's response to a handshake, or None if it gave none."""
         address = self._config.peer_address
-        request = self._formation.identify_request(
+        request = self._cluster_identity.identify_request(
             self._config.cluster.cluster, self._replicas.me, address.host, address.port
         )
-        return await ask_all(dict(self.addresses.dialled), self._links.identify, request)
+        return await identify_peers(dict(self.addresses.dialled), self._links.identify, request)
 
     async def is_listening(self, node: NodeId) -> bool:
         """Return whether any process accepts connections at the address of `node`."""
         address = self.addresses.dialled.get(node)
-        return address is not None and await self._accepts(*address)
+        return address is not None and await self._accepts_connections(*address)

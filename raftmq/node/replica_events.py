@@ -44,7 +44,7 @@ class ElectionStats:
     """The number of replicas that were found damaged and are rebuilt from other nodes."""
 
 
-class _Node(Protocol):
+class _NodeComponents(Protocol):
     """The parts that are told of events. They are built after the replicas, and so are looked up for each event."""
 
     is_started: bool
@@ -61,7 +61,7 @@ class _Node(Protocol):
 class NodeEvents(ReplicaEvents):
     """The receiver of all replica events in a running node."""
 
-    def __init__(self, node: _Node, config: NodeConfig, links: Links) -> None:
+    def __init__(self, node: _NodeComponents, config: NodeConfig, links: Links) -> None:
         self.elections = ElectionStats()
         self._node = node
         self._me = config.node_id
@@ -92,12 +92,12 @@ class NodeEvents(ReplicaEvents):
         if self._node.is_started:
             self._node.unused_topics.on_progress(replica)
             if replica.id == CONTROLLER_GROUP:
-                self._node.follower.schedule()
+                self._node.follower.schedule_update()
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         self._node.received.start_fetch(order)
 
-    def campaign_began(self, replica: Replica) -> None:
+    def on_campaign_began(self, replica: Replica) -> None:
         self.elections.campaigns += 1
         _log.info("campaign", group=replica.id, term=replica.node.term)
 
@@ -134,7 +134,7 @@ class NodeEvents(ReplicaEvents):
 
     def on_replica_reopened(self, group: GroupId) -> None:
         if group == CONTROLLER_GROUP:
-            self._node.controller.keep_image()
+            self._node.controller.keep_image_during_rebuild()
 
     def on_replica_halted(self, replica: Replica) -> None:
         self.elections.halts += 1

@@ -32,18 +32,18 @@ from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.broker.virtual_hosts import VirtualHostMethods
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.reassignment_driver import Operations
-from raftmq.node.controller.recovery import Recovery
+from raftmq.node.controller.recovery import QuorumRecovery
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import Clock, Store
 from raftmq.node.monitoring.connections import ConnectionService
 from raftmq.node.monitoring.dead_letters import DeadLetterMethods
 from raftmq.node.monitoring.plans.service import PlanService
-from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.node.monitoring.record_search import SearchMethods
 from raftmq.node.monitoring.service import MonitoringService
 from raftmq.node.replica.repair.repairer import Repairer
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 
 
 def register_services(
@@ -51,14 +51,14 @@ def register_services(
     view: MetadataView,
     *,
     store: Store,
-    copies: LogCopies,
+    copies: BackupReader,
     operations: Operations,
-    recovery: Recovery,
+    recovery: QuorumRecovery,
     repairer: Repairer,
     rollout: PolicyRollout,
     coordinator: Coordinator,
     transactions: TransactionCoordinator,
-    activity: Activity,
+    activity: ActivitySampler,
     routed: RoutingCounts,
     nodes: OtherNodes,
     queue_watches: QueueWatches,

@@ -31,11 +31,11 @@ from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
-from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.broker.security.redaction import redact_error
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.partition.leader.append import Ack, Done
-from raftmq.protocols.privileged_calls import Grant
+from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 T = TypeVar("T")
 CALL_MS = 15_000
@@ -66,7 +66,7 @@ class ClientContext:
     """Whether calls are charged to a quota. Background work is not."""
     activity: ClientActivity | None = None
     """The activity of the client's connection, in which its calls are recorded."""
-    _grant: Grant | None = None
+    _grant: PrivilegedMethods | None = None
     _elevated_from = NODE
 
     def __init__(
@@ -82,7 +82,7 @@ class ClientContext:
         self.host = host
         """The client's IP address."""
         self.caller = caller
-        self._leaders = leaders
+        self._leader_watch = leaders
 
     # -- authorization -----------------------------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ class ClientContext:
         try:
             self.calls.check(method, request, self.caller)
         except UnknownQueueGroup:
-            self._deny_hidden_group(request)
+            self._deny_hidden_queue_group(request)
             raise
 
     def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
@@ -107,7 +107,7 @@ class ClientContext:
             return False
         return True
 
-    def _deny_hidden_group(self, request: Any) -> None:
+    def _deny_hidden_queue_group(self, request: Any) -> None:
         """Raise PermissionDenied if the client may describe the request's topic, but not the built-in work queue (queue
         group) through which AMQP or SQS clients consume it.
 
@@ -130,7 +130,7 @@ class ClientContext:
         """Return whether the client may know that this resource exists."""
         return self.calls.visibility_filter(self.caller)(resource, name)
 
-    def with_node_permissions(self, grant: Grant) -> Self:
+    def with_node_permissions(self, grant: PrivilegedMethods) -> Self:
         """Return a copy of this context that calls the broker methods listed in `grant` with the node's permissions
         instead of the client's, and without a quota.
 
@@ -149,19 +149,23 @@ class ClientContext:
     @property
     def quota_principal(self) -> str:
         """The name under which quotas are charged: the user's, or else the client's address."""
-        return self.caller.name or client_at(self.host)
+        return self.caller.name or client_name_for_host(self.host)
 
     @property
-    def is_metered(self) -> bool:
+    def is_subject_to_quota(self) -> bool:
         """Whether a quota may apply to this client's calls."""
         return self.calls.quotas.active and self.has_quota
 
     async def charge_request(self, method: AnyMethod, size: int) -> None:
-        """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_metered` first."""
+        """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_subject_to_quota`
+        first.
+        """
         await self.calls.quotas.wait_and_charge(self.quota_principal, method, size)
 
     async def charge_response(self, method: AnyMethod, size: int) -> None:
-        """Charge a response of `size` bytes, and wait until the quotas allow sending it. Check `is_metered` first."""
+        """Charge a response of `size` bytes, and wait until the quotas allow sending it. Check `is_subject_to_quota`
+        first.
+        """
         self.calls.quotas.charge_response(self.quota_principal, method, size)
         await self.calls.quotas.wait_for_quota(self.quota_principal, method)
 
@@ -193,11 +197,11 @@ class ClientContext:
         """
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         context = CallContext.for_new_call(max(within_ms, 1), self.caller, wait_for_leader=patient)
-        is_metered = self.is_metered
+        is_metered = self.is_subject_to_quota
         if is_metered:
             await self.charge_request(method, request.ByteSize())
         call = (
-            self._retry(method, request, context, group)
+            self._call_with_retries(method, request, context, group)
             if retry
             else self._attempt(method, request, context, group, on_routed)
         )
@@ -210,7 +214,7 @@ class ClientContext:
         except RaftmqError as error:
             self.counts.add(method.path, error.reason)
             if isinstance(error, UnknownQueueGroup):
-                self._deny_hidden_group(request)
+                self._deny_hidden_queue_group(request)
             raise
         finally:
             if activity is not None:
@@ -234,7 +238,7 @@ class ClientContext:
         calls = self.calls
         records = append.records
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
-        is_metered = self.is_metered
+        is_metered = self.is_subject_to_quota
         if is_metered and not calls.quotas.allows(self.quota_principal, method):
             return False
 
@@ -274,10 +278,10 @@ class ClientContext:
         call = self.calls.call(method, request, context, on_routed)
         if group is None:
             return call
-        assert self._leaders is not None, "a context whose calls name a group watches the leaders"
-        return self._leaders.await_unless_replaced(group, call)
+        assert self._leader_watch is not None, "a context whose calls name a group watches the leaders"
+        return self._leader_watch.await_unless_replaced(group, call)
 
-    async def _retry(
+    async def _call_with_retries(
         self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, group: GroupId | None
     ) -> ResponseT:
         while True:

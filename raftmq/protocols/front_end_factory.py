@@ -47,14 +47,14 @@ class FrontEnds:
         self._connections_max = connections_max
         self._background_tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         nodes = config.cluster.nodes
-        self.kafka = self._kafka() if config.entry.has_port("kafka_port") else None
-        self.amqp = self._amqp(is_reachable) if any(node.has_port("amqp_port") for node in nodes) else None
-        self.sqs = self._sqs() if any(node.has_port("sqs_port") for node in nodes) else None
+        self.kafka = self._build_kafka() if config.entry.has_port("kafka_port") else None
+        self.amqp = self._build_amqp(is_reachable) if any(node.has_port("amqp_port") for node in nodes) else None
+        self.sqs = self._build_sqs() if any(node.has_port("sqs_port") for node in nodes) else None
         for front_end in filter(None, (self.kafka, self.amqp, self.sqs)):
-            node_core.dispatcher.connections.include(front_end.connections)
+            node_core.dispatcher.connections.add_listener_registry(front_end.connections)
 
     @property
-    def by_key(self) -> dict[str, FrontEnd]:
+    def by_port_setting(self) -> dict[str, FrontEnd]:
         """The front ends that accept clients on this node, keyed by the name of their port setting, such as
         "kafka_port".
         """
@@ -62,10 +62,10 @@ class FrontEnds:
         return {key: front_end for key, front_end in pairs if front_end and self._config.entry.has_port(key)}
 
     @property
-    def by_port(self) -> dict[int, FrontEnd]:
+    def by_default_port(self) -> dict[int, FrontEnd]:
         """The front ends that are served on the node's default ports, excluding the ports of named listeners."""
         ports = self._config.entry.own_ports
-        return {ports[key]: front_end for key, front_end in self.by_key.items() if key in ports}
+        return {ports[key]: front_end for key, front_end in self.by_port_setting.items() if key in ports}
 
     async def run(self) -> None:
         """Run the background tasks of all front ends until cancelled, or until one of them fails."""
@@ -76,7 +76,7 @@ class FrontEnds:
         if self.amqp is not None:
             await self.amqp.node.context.cancel()
 
-    def _kafka(self) -> KafkaFrontEnd:
+    def _build_kafka(self) -> KafkaFrontEnd:
         from raftmq.protocols.kafka.server import KafkaFrontEnd
 
         node_core = self._node_core
@@ -97,7 +97,7 @@ class FrontEnds:
         address = self._node_core.peers.listener_address(listener, "kafka_port", node)
         return None if address is None else (address.host, address.port)
 
-    def _amqp(self, is_reachable: Callable[[NodeId], Awaitable[bool]]) -> AmqpFrontEnd:
+    def _build_amqp(self, is_reachable: Callable[[NodeId], Awaitable[bool]]) -> AmqpFrontEnd:
         from raftmq.protocols.amqp.server import AmqpFrontEnd
         from raftmq.protocols.amqp.shared_state import AmqpContext
 
@@ -114,12 +114,12 @@ class FrontEnds:
         self._background_tasks.append(amqp.node.run)
         return amqp
 
-    def _sqs(self) -> SqsFrontEnd:
-        from raftmq.protocols.sqs.move_tasks import Mover
+    def _build_sqs(self) -> SqsFrontEnd:
+        from raftmq.protocols.sqs.move_tasks import MoveTaskRunner
         from raftmq.protocols.sqs.server import SqsFrontEnd
         from raftmq.protocols.sqs.shared_state import SqsContext
 
         node_core = self._node_core
         context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)
-        self._background_tasks.append(Mover(context).run)
+        self._background_tasks.append(MoveTaskRunner(context).run)
         return SqsFrontEnd(context, self._connections_max)

@@ -87,7 +87,7 @@ class ConnectionRegistry(Generic[ConnectionT]):
         self.protocol = protocol
         self.limit = limit
         self._open: dict[ConnectionT, None] = {}
-        self._idle: dict[ConnectionT, None] = {}
+        self._idle_connections: dict[ConnectionT, None] = {}
         """The idle connections, in the order in which they became idle."""
         self._log_limiter = LogLimiter()
 
@@ -105,11 +105,11 @@ class ConnectionRegistry(Generic[ConnectionT]):
     def admit(self, connection: ConnectionT, host: str) -> bool:
         """Register a new connection from `host`, or abort it and return False."""
         if self.is_full:
-            if not self._idle:
+            if not self._idle_connections:
                 self.log_rejection(host)
                 connection.abort()
                 return False
-            oldest = next(iter(self._idle))
+            oldest = next(iter(self._idle_connections))
             self.discard(oldest)
             oldest.abort()
         self._open[connection] = None
@@ -117,14 +117,14 @@ class ConnectionRegistry(Generic[ConnectionT]):
 
     def discard(self, connection: ConnectionT) -> None:
         self._open.pop(connection, None)
-        self._idle.pop(connection, None)
+        self._idle_connections.pop(connection, None)
 
     def mark_idle(self, connection: ConnectionT) -> None:
         if connection in self._open:
-            self._idle[connection] = None
+            self._idle_connections[connection] = None
 
     def mark_busy(self, connection: ConnectionT) -> None:
-        self._idle.pop(connection, None)
+        self._idle_connections.pop(connection, None)
 
     def log_rejection(self, host: str) -> None:
         """Warn that the limit has rejected a client, at most once a minute."""
@@ -182,12 +182,12 @@ class Listener:
     ) -> None:
         self._front_end = front_end
         self._security = security
-        self._plain_text = plain_text
+        self._plain_text_clients = plain_text
         self._endpoints: list[_Endpoint] = []
-        self._ports: dict[_Endpoint, ClientPort[LazyListener]] = {}
+        self._open_ports: dict[_Endpoint, ClientPort[LazyListener]] = {}
         """The endpoints that are open."""
-        self._loading = asyncio.Lock()
-        self._is_loaded = False
+        self._front_end_load_lock = asyncio.Lock()
+        self._is_front_end_loaded = False
 
     async def start(
         self,
@@ -210,9 +210,9 @@ class Listener:
     @property
     def is_open(self) -> bool:
         """Whether all ports accept connections."""
-        return len(self._ports) == len(self._endpoints)
+        return len(self._open_ports) == len(self._endpoints)
 
-    async def follow_rejection(self, connections: ConnectionTable) -> None:
+    async def close_ports_while_rejecting(self, connections: ConnectionTable) -> None:
         """Keep the ports closed whenever the node refuses clients. Cancel this before ``close``.
 
         Accepting a connection and closing it would not do: kafkajs and TCP load balancers try their next address only
@@ -235,8 +235,8 @@ class Listener:
 
     async def renew(self) -> None:
         """Use the current certificates for new connections."""
-        for port in list(self._ports.values()):
-            await port.renew()
+        for port in list(self._open_ports.values()):
+            await port.renew_tls_context()
 
     async def close(self, grace_s: float) -> None:
         """Stop accepting connections, and close the front end."""
@@ -246,10 +246,10 @@ class Listener:
     async def _open_port(self, endpoint: _Endpoint) -> None:
         connections = self._front_end.connections
         port = ClientPort(
-            lambda tls: LazyListener(partial(self._serve, endpoint.profile, tls)),
+            lambda tls: LazyListener(partial(self._create_server, endpoint.profile, tls)),
             endpoint.security,
             connections.limit + self._front_end.spare_connections,
-            self._plain_text,
+            self._plain_text_clients,
             allow_anonymous=self._front_end.allows_anonymous,
             on_rejected=connections.log_rejection,
             profile=endpoint.profile,
@@ -259,24 +259,24 @@ class Listener:
         except BaseException:
             await _close_port(port)
             raise
-        self._ports[endpoint] = port
+        self._open_ports[endpoint] = port
 
     async def _reopen_ports(self) -> None:
         for endpoint in self._endpoints:
-            if endpoint not in self._ports:
+            if endpoint not in self._open_ports:
                 await self._open_port(endpoint)
 
     async def _close_ports(self) -> None:
-        for port in list(self._ports.values()):
+        for port in list(self._open_ports.values()):
             await _close_port(port)
-        self._ports.clear()
+        self._open_ports.clear()
 
-    async def _serve(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
+    async def _create_server(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
         """Create the server for a port when its first client connects, and load the protocol's front end if needed."""
-        async with self._loading:
-            if not self._is_loaded:
+        async with self._front_end_load_lock:
+            if not self._is_front_end_loaded:
                 await self._front_end.load()
-                self._is_loaded = True
+                self._is_front_end_loaded = True
         return PortListener(self._front_end.accept, tls, HANDSHAKE_S, profile)
 
 

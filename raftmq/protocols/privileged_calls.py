@@ -8,7 +8,7 @@ grant below says why it is needed and which check comes first, and it permits on
 A few operations have no broker method, and use the node's state directly. Each authorizes the nearest method first:
 
 - Kafka's ListOffsets by timestamp searches the local log after ``ListOffsets``. It returns no record contents.
-- Kafka's group requests use the local coordinator, which takes only names that ``authorized_group`` has returned.
+- Kafka's group requests use the local coordinator, which takes only names that ``authorize_group_call`` has returned.
 - Kafka's FindCoordinator creates the internal topics after ``Heartbeat`` or ``BeginTransaction``.
 - Kafka's WriteTxnMarkers aborts a hanging transaction in a local partition after ``AbortTransaction``.
 - Kafka's share groups change their metadata record after ``Heartbeat``, ``SetGroup`` or ``DeleteConsumerGroup``. As
@@ -23,7 +23,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.rpc import AnyMethod
 
 
-class Grant:
+class PrivilegedMethods:
     """The broker methods that a front end may call with the node's permissions, instead of the client's, for one
     purpose."""
 
@@ -31,7 +31,7 @@ class Grant:
         self.methods = frozenset(methods)
 
 
-AMQP_DURABLE_QUEUE = Grant(
+AMQP_DURABLE_QUEUE = PrivilegedMethods(
     rpc_methods.PRODUCE,
     rpc_methods.RECEIVE,
     rpc_methods.ACK,
@@ -47,10 +47,10 @@ AMQP_DURABLE_QUEUE = Grant(
 single user. Each channel checks its user before it publishes, consumes, counts or purges, and checks its consumers
 again when the ACLs change."""
 
-AMQP_STREAM = Grant(rpc_methods.FETCH, rpc_methods.LIST_OFFSETS)
+AMQP_STREAM = PrivilegedMethods(rpc_methods.FETCH, rpc_methods.LIST_OFFSETS)
 """The consumers of a stream are checked and charged like those of a durable queue, by their channels."""
 
-AMQP_DECLARE_QUEUE = Grant(
+AMQP_DECLARE_QUEUE = PrivilegedMethods(
     rpc_methods.CREATE_TOPIC,
     rpc_methods.ALTER_TOPIC,
     rpc_methods.SET_GROUP,
@@ -62,33 +62,33 @@ RabbitMQ, the user needs only `create` on the queue and `write` on the destinati
 consume an existing topic gets its missing group, as with ``Receive``, and one who may create it can declare it as a
 stream."""
 
-AMQP_IMPLICIT_EXCHANGES = Grant(rpc_methods.DECLARE_EXCHANGE, rpc_methods.DELETE_EXCHANGE)
+AMQP_IMPLICIT_EXCHANGES = PrivilegedMethods(rpc_methods.DECLARE_EXCHANGE, rpc_methods.DELETE_EXCHANGE)
 """The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
 an auto-delete exchange is deleted with its last binding. Clients expect both from the server."""
 
-AMQP_HOLDING_QUEUE = Grant(rpc_methods.CREATE_TOPIC)
+AMQP_HOLDING_QUEUE = PrivilegedMethods(rpc_methods.CREATE_TOPIC)
 """The queue that holds a virtual host's delayed messages is created for the first of them. Its publisher needs only
 `write` on the delayed exchange."""
 
-SHARE_GROUP_EXPIRY = Grant(rpc_methods.DESCRIBE_GROUP)
+SHARE_GROUP_EXPIRY = PrivilegedMethods(rpc_methods.DESCRIBE_GROUP)
 """The coordinator checks whether a share group without members is still in use. No client is involved."""
 
-SHARE_GROUP_START = Grant(rpc_methods.SEEK_GROUP)
+SHARE_GROUP_START = PrivilegedMethods(rpc_methods.SEEK_GROUP)
 """A queue group that a share group has just created moves to the start that ``by_duration`` configures. The member that
 has subscribed to its topic needs only `read`."""
 
-SHARE_SESSION_RELEASE = Grant(rpc_methods.RELEASE, rpc_methods.RETRY)
+SHARE_SESSION_RELEASE = PrivilegedMethods(rpc_methods.RELEASE, rpc_methods.RETRY)
 """A share session releases the records that its client has acquired, even if the client has lost its permissions."""
 
-SNS_DELIVERY = Grant(rpc_methods.PRODUCE)
+SNS_DELIVERY = PrivilegedMethods(rpc_methods.PRODUCE)
 """A publisher needs `write` on the SNS topic only. The user who subscribed a queue needed `write` on that queue."""
 
-SQS_GROUP_START = Grant(rpc_methods.DESCRIBE_GROUP)
+SQS_GROUP_START = PrivilegedMethods(rpc_methods.DESCRIBE_GROUP)
 """CreateQueue waits until each partition knows where a recreated queue starts. The response is discarded."""
 
-SQS_MOVE_STATUS = Grant(rpc_methods.ALTER_TOPIC, rpc_methods.DESCRIBE_GROUP, rpc_methods.RELEASE)
+SQS_MOVE_STATUS = PrivilegedMethods(rpc_methods.ALTER_TOPIC, rpc_methods.DESCRIBE_GROUP, rpc_methods.RELEASE)
 """A move task moves messages as the user who started it. It must still be able to release its leases and record that
 it has ended after that user has lost the permissions."""
 
-SQS_MOVE_WITHOUT_ACLS = Grant(rpc_methods.RECEIVE, rpc_methods.PRODUCE, rpc_methods.ACK)
+SQS_MOVE_WITHOUT_ACLS = PrivilegedMethods(rpc_methods.RECEIVE, rpc_methods.PRODUCE, rpc_methods.ACK)
 """In a cluster without ACLs a move task has no user, and every client that is admitted has all permissions."""

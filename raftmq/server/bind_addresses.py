@@ -49,7 +49,7 @@ def with_bind_address(config: NodeConfig) -> NodeConfig:
             _log.warning("this node's host name is a loopback address", host=entry.host, address=addresses[0])
     for host in dict.fromkeys(address.host for address in config.bind_addresses if not is_wildcard(address.host)):
         addresses = _resolve(host)
-        if not any(map(_is_own, addresses)):
+        if not any(map(_is_local_address, addresses)):
             raise ForeignAddress(config, host, may_appear=_uptime_s() < BOOT_S or not any(map(_has_route, addresses)))
     return config
 
@@ -61,10 +61,10 @@ def _resolve(host: str) -> list[str]:
         raise socket.gaierror(error.errno, f"the host name {host} cannot be resolved: {error.strerror}") from None
 
 
-def _is_own(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     """Return False only if the address is not this machine's. Opening the ports reports any other problem."""
     try:
-        with _probe(address) as probe:
+        with _open_udp_socket(address) as probe:
             probe.bind((address, 0))
     except OSError as error:
         return error.errno != errno.EADDRNOTAVAIL
@@ -73,13 +73,13 @@ def _is_own(address: str) -> bool:
 
 def _has_route(address: str) -> bool:
     """Look up a route to the address. Connecting a UDP socket sends nothing."""
-    with suppress(OSError), _probe(address) as probe:
+    with suppress(OSError), _open_udp_socket(address) as probe:
         probe.connect((address, 1))
         return True
     return False
 
 
-def _probe(address: str) -> socket.socket:
+def _open_udp_socket(address: str) -> socket.socket:
     return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import structlog
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.tls import NodeFiles
+from raftmq.common.tls import NodeTlsFiles
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, ListenerSecurity, Security
 from raftmq.common.tls.server import ServerTls
 from raftmq.config import NodeConfig
@@ -72,7 +72,7 @@ def _named_listener(
         _log.warning("listener without TLS", listener=name, passwords=entry.allow_plain_text_passwords)
     elif files is not None:
         security = ServerTls(
-            NodeFiles(files.roots, entry.certificate or files.certificate, entry.key or files.key),
+            NodeTlsFiles(files.roots, entry.certificate or files.certificate, entry.key or files.key),
             accepts_both=cluster.accepts_both and not (entry.tls or required),
             knows_by_certificate=cluster.requires_client_certificates if required is None else required,
             certificate_watch=default_listener.profile.certificate_watch,

@@ -50,14 +50,14 @@ def render(title: str, subtitle: str, panels: Sequence[Panel]) -> str:
         'role="img" font-family="system-ui, sans-serif" font-size="12" fill="#333">',
         f"<title>{escape(title)}</title>",
         f'<rect width="{WIDTH}" height="{height}" fill="#fff"/>',
-        _text(LEFT, 26, title, size=15),
-        *(_text(LEFT, 44 + SUBTITLE_HEIGHT * position, line, size=11) for position, line in enumerate(small)),
+        _svg_text(LEFT, 26, title, size=15),
+        *(_svg_text(LEFT, 44 + SUBTITLE_HEIGHT * position, line, size=11) for position, line in enumerate(small)),
     ]
     if not shown:
-        parts.append(_text(LEFT, head + TOP, "nothing was measured"))
+        parts.append(_svg_text(LEFT, head + TOP, "nothing was measured"))
     for position, panel in enumerate(shown):
         parts.append(f'<g transform="translate(0 {head + position * PANEL_HEIGHT})">')
-        parts += _panel(panel)
+        parts += _render_panel(panel)
         parts.append("</g>")
     return "\n".join([*parts, "</svg>"]) + "\n"
 
@@ -70,7 +70,7 @@ def round_up_axis_limit(value: float) -> float:
     return next(step * power for step in (1, 2, 2.5, 5, 10) if step * power >= value * (1 - 1e-9))
 
 
-def _panel(panel: Panel) -> Iterator[str]:
+def _render_panel(panel: Panel) -> Iterator[str]:
     last = max(at for line in panel.lines for at, _ in line.points) or 1.0
     top = round_up_axis_limit(max(value for line in panel.lines for _, value in line.points))
     right = WIDTH - RIGHT
@@ -82,21 +82,21 @@ def _panel(panel: Panel) -> Iterator[str]:
     def y(value: float) -> float:
         return bottom - (bottom - TOP) * value / top
 
-    yield _text(LEFT, 18, f"{panel.title}, {panel.unit}", size=13)
+    yield _svg_text(LEFT, 18, f"{panel.title}, {panel.unit}", size=13)
     for tick in range(TICKS + 1):
         value = top * tick / TICKS
         yield f'<line x1="{LEFT}" x2="{right}" y1="{y(value):.1f}" y2="{y(value):.1f}" stroke="#ddd"/>'
-        yield _text(LEFT - 8, y(value) + 4, f"{value:,.10g}", anchor="end")
+        yield _svg_text(LEFT - 8, y(value) + 4, f"{value:,.10g}", anchor="end")
     step = round_up_axis_limit(last / TICKS)
     for tick in range(int(last / step + 1e-9) + 1):
-        yield _text(x(tick * step), bottom + 18, f"{tick * step:.10g} s", anchor="middle")
+        yield _svg_text(x(tick * step), bottom + 18, f"{tick * step:.10g} s", anchor="middle")
     for position, line in enumerate(panel.lines):
         colour = COLOURS[position % len(COLOURS)]
         path = " ".join(f"{x(at):.1f},{y(value):.1f}" for at, value in line.points)
         yield f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"/>'
         yield f'<rect x="{LEFT + 140 * position}" y="26" width="10" height="10" fill="{colour}"/>'
-        yield _text(LEFT + 140 * position + 15, 35, line.name)
+        yield _svg_text(LEFT + 140 * position + 15, 35, line.name)
 
 
-def _text(x: float, y: float, text: str, *, size: int = 12, anchor: str = "start") -> str:
+def _svg_text(x: float, y: float, text: str, *, size: int = 12, anchor: str = "start") -> str:
     return f'<text x="{x:.1f}" y="{y:.1f}" font-size="{size}" text-anchor="{anchor}">{escape(text)}</text>'

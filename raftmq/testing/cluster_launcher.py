@@ -5,7 +5,7 @@
         ...
         await wait_in_sync(client, "orders")
 
-`raftmq.cli.local_cluster.LocalCluster` runs the processes; this module uses it through the protocol `Processes`.
+`raftmq.cli.local_cluster.LocalCluster` runs the processes; this module uses it through the protocol `NodeProcesses`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _given: deque[int] = deque(maxlen=500)
 listens."""
 
 
-class Processes(Protocol):
+class NodeProcesses(Protocol):
     """The interface for starting, stopping and inspecting the node processes of a local cluster."""
 
     @property
@@ -69,10 +69,10 @@ class Processes(Protocol):
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None: ...
 
 
-Cluster = TypeVar("Cluster", bound=Processes)
+Cluster = TypeVar("Cluster", bound=NodeProcesses)
 
 
-def addresses(cluster: Processes) -> str:
+def bootstrap_addresses(cluster: NodeProcesses) -> str:
     """Return the nodes' own client addresses for ``--bootstrap``, and not those of any proxies that they advertise."""
     return ",".join(f"{HOST}:{node.client_port}" for node in cluster.config.nodes)
 
@@ -87,7 +87,7 @@ def free_ports(count: int, within: range = PORTS) -> list[int]:
     for port in random.SystemRandom().sample(within, len(within)):
         if len(ports) == count:
             break
-        if port not in _given and _is_free(port):
+        if port not in _given and _is_port_free(port):
             ports.append(port)
     if len(ports) < count:
         raise OSError(f"cannot find {count} free ports from {within.start} to {within.stop - 1}")
@@ -95,7 +95,7 @@ def free_ports(count: int, within: range = PORTS) -> list[int]:
     return ports
 
 
-def _is_free(port: int) -> bool:
+def _is_port_free(port: int) -> bool:
     with socket.socket() as probe:
         try:
             probe.bind((HOST, port))
@@ -158,10 +158,12 @@ def configuration(
         )
         for number in range(1, count + 1)
     )
-    return with_nodes(cluster, nodes, pattern)
+    return make_config_for_nodes(cluster, nodes, pattern)
 
 
-def with_nodes(cluster: str, nodes: tuple[NodeEntry, ...], pattern: ClusterConfig | None = None) -> ClusterConfig:
+def make_config_for_nodes(
+    cluster: str, nodes: tuple[NodeEntry, ...], pattern: ClusterConfig | None = None
+) -> ClusterConfig:
     """Configure a cluster of `nodes`, with the timeouts and limits of `pattern` but not its topic defaults."""
     if pattern is None:
         return ClusterConfig(cluster=cluster, nodes=nodes)
@@ -188,10 +190,10 @@ async def wait_in_sync(client: Client, topic: str, timeout: float = 180.0) -> To
     def is_whole(description: TopicDescription) -> bool:
         return all(p.leader is not None and set(p.in_sync) == set(p.replicas) for p in description.partitions)
 
-    return await wait_topic(client, topic, is_whole, "has replicas that are not in sync", timeout)
+    return await wait_for_topic_state(client, topic, is_whole, "has replicas that are not in sync", timeout)
 
 
-async def wait_topic(
+async def wait_for_topic_state(
     client: Client, topic: str, is_ready: Callable[[TopicDescription], bool], complaint: str, timeout: float = 180.0
 ) -> TopicDescription:
     """Poll a topic's description until `is_ready` accepts it, and return that description.

@@ -38,15 +38,15 @@ def percentile(values: Iterable[float], share: float) -> float:
 
 def percentiles(values: Sequence[float]) -> Percentiles:
     """Return the nearest-rank percentiles of `values`, which must not be empty."""
-    return _percentiles([(value, 1) for value in values])
+    return _weighted_percentiles([(value, 1) for value in values])
 
 
-def latencies(samples: Sequence[Sample]) -> Percentiles:
+def latency_percentiles(samples: Sequence[Sample]) -> Percentiles:
     """Return the latency percentiles over all records, each with its sample's latency. `samples` must not be empty."""
-    return _percentiles([(sample.latency, sample.records) for sample in samples])
+    return _weighted_percentiles([(sample.latency, sample.records) for sample in samples])
 
 
-def _percentiles(weighted: list[tuple[float, int]]) -> Percentiles:
+def _weighted_percentiles(weighted: list[tuple[float, int]]) -> Percentiles:
     weighted.sort()
     total = sum(weight for _, weight in weighted)
     ranks = [math.ceil(share * total) for share in (0.50, 0.95, 0.99)]
@@ -63,12 +63,16 @@ def rate(samples: Sequence[Sample], began: float) -> float:
 
 def throughput(samples: Sequence[Sample], began: float) -> list[Point]:
     """Return the number of records in each full second since `began`, with at least one point if there is a sample."""
-    return [(float(second), float(sum(s.records for s in group))) for second, group in _full_seconds(samples, began)]
+    return [
+        (float(second), float(sum(s.records for s in group))) for second, group in _group_by_full_second(samples, began)
+    ]
 
 
 def latency_over_time(samples: Sequence[Sample], began: float) -> tuple[list[Point], list[Point]]:
     """Return the p50 and the p99 latency of each full second with samples, in milliseconds."""
-    per_second = [(float(second), latencies(group)) for second, group in _full_seconds(samples, began) if group]
+    per_second = [
+        (float(second), latency_percentiles(group)) for second, group in _group_by_full_second(samples, began) if group
+    ]
     return [(at, summary.p50 * 1000) for at, summary in per_second], [
         (at, summary.p99 * 1000) for at, summary in per_second
     ]
@@ -84,7 +88,7 @@ def longest_pause(samples: Sequence[Sample], since: float, until: float) -> floa
     return max(pauses, default=0.0)
 
 
-def longest_pauses(samples: Sequence[Sample], since: float, until: float) -> dict[int, float]:
+def longest_pause_by_partition(samples: Sequence[Sample], since: float, until: float) -> dict[int, float]:
     """Return, for each partition, the longest gap between samples that overlaps [since, until]."""
     by_partition: dict[int, list[Sample]] = {}
     for sample in samples:
@@ -107,7 +111,7 @@ def total_increase(before: Mapping[int, int], after: Mapping[int, int]) -> int:
     return sum(after[key] - value for key, value in before.items() if key in after)
 
 
-def _full_seconds(samples: Sequence[Sample], began: float) -> list[tuple[int, list[Sample]]]:
+def _group_by_full_second(samples: Sequence[Sample], began: float) -> list[tuple[int, list[Sample]]]:
     """Group samples by second. The last second is rarely complete and would look like a sudden drop, so it is left out
     if there are others."""
     if not samples:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftmq.cli.commands.bench.load_processes import Signals
+from raftmq.cli.commands.bench.load_processes import ControlChannel
 
 
 @dataclass(frozen=True)
@@ -15,7 +15,7 @@ class Repeat:
     fails: bool = False
     times: int = 1
 
-    async def run(self, signals: Signals) -> tuple[str, object]:
+    async def run(self, signals: ControlChannel) -> tuple[str, object]:
         await signals.wait_for_start()
         if self.fails:
             raise ValueError("as asked")

@@ -13,7 +13,7 @@ from raftmq.cli.commands.bench import failover, idle_partitions, restart, soak
 from raftmq.cli.commands.bench.failover import Victim
 from raftmq.cli.commands.bench.load_generators import LoadSettings
 from raftmq.cli.commands.bench.queue import QueueBenchmark
-from raftmq.cli.commands.bench.single_requests import CallsBenchmark
+from raftmq.cli.commands.bench.single_requests import SingleRequestBenchmark
 from raftmq.cli.commands.bench.target_cluster import bench_cluster
 from raftmq.client import Acks
 from tests.cli.conftest import Command
@@ -72,11 +72,11 @@ async def test_bench_produce_starts_and_removes_its_own_cluster(raftmq_command: 
 @pytest.mark.integration
 async def test_request_queue_failover_restart_and_soak_benchmarks_pass_over_tls(tmp_path: Path) -> None:
     async with bench_cluster(Target(None, DEFAULT_CONFIG), tmp_path, tls=True) as stage:
-        single = await CallsBenchmark(0.5, concurrency=4, partitions=2)(stage, FLOORS)
+        single = await SingleRequestBenchmark(0.5, concurrency=4, partitions=2)(stage, FLOORS)
         assert single.passed, single.checks
-        streamed = await CallsBenchmark(0.5, concurrency=4, partitions=2, stream=True)(stage, FLOORS)
+        streamed = await SingleRequestBenchmark(0.5, concurrency=4, partitions=2, stream=True)(stage, FLOORS)
         assert streamed.passed, streamed.checks
-        packed = await CallsBenchmark(0.5, concurrency=4, partitions=2, packed=True)(stage, FLOORS)
+        packed = await SingleRequestBenchmark(0.5, concurrency=4, partitions=2, packed=True)(stage, FLOORS)
         assert packed.passed, packed.checks
         assert packed.figures[1].value >= 1, "records a message"
         queued = await QueueBenchmark(0.5, messages=2_000, workers=2, partitions=2)(stage, FLOORS)

@@ -14,7 +14,7 @@ import pytest
 
 from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench import consume, end_to_end, failover, idle_partitions, latency, produce, restart, soak
-from raftmq.cli.commands.bench.failover import Kill, Victim
+from raftmq.cli.commands.bench.failover import KillTimeline, Victim
 from raftmq.cli.commands.bench.latency import SequentialLoad
 from raftmq.cli.commands.bench.load_generators import (
     ConsumeLoad,
@@ -23,10 +23,10 @@ from raftmq.cli.commands.bench.load_generators import (
     ProduceResults,
     merge_results,
 )
-from raftmq.cli.commands.bench.load_processes import Signals, Worker, run_all, run_workers
+from raftmq.cli.commands.bench.load_processes import ControlChannel, Worker, run_all, run_workers
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster, check_record_count, configuration
-from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainProgram
+from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, TypicalAppLoad
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
 from raftmq.client._net import protobuf_conversion
@@ -40,7 +40,7 @@ from tests.support.client.cluster import Cluster, Fault
 pytestmark = pytest.mark.extended
 
 
-class InProcessSignals(Signals):
+class InProcessSignals(ControlChannel):
     """Signals for a load in this process, which starts immediately and ends when the test says so."""
 
     def __init__(self) -> None:
@@ -251,7 +251,9 @@ async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
 def test_failover_benchmark_measures_produce_pauses_separately_for_kills_and_restarts() -> None:
     times = [0, 1, 1.5, 2, 2.1, 2.2, 3.2, 3.3]
     produced = ProduceResults(0, [Sample(0, at, 0, 1) for at in times])
-    at_kill, at_return = failover.ack_gap_percentiles(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
+    at_kill, at_return = failover.ack_gap_percentiles(
+        produced, [KillTimeline(killed_at=1.1, restarted_at=2.15, settled_at=3)]
+    )
     assert at_kill.maximum == 0.5
     assert at_return.maximum == 1.0
 
@@ -327,9 +329,9 @@ async def test_typical_application_benchmark_counts_as_many_acked_and_read_recor
     async def work(*_: object) -> int:
         return 1  # this cluster's listeners do not serve the Work stream
 
-    monkeypatch.setattr(PlainProgram, "_work", work)
+    monkeypatch.setattr(TypicalAppLoad, "_run_queue_worker", work)
     cluster.create("orders")
-    measured = await PlainProgram(cluster.addresses, "orders", size=10, seconds=0.05).run(InProcessSignals())
+    measured = await TypicalAppLoad(cluster.addresses, "orders", size=10, seconds=0.05).run(InProcessSignals())
     assert measured.acknowledged == measured.read == stored_records(cluster) > BATCH_RECORDS + CALLERS
     assert measured.alone
     assert all(rate > 0 for rate in measured.rates.values())

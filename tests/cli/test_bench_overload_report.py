@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.commands.bench.overload.probes import ProbeResults, Send
-from raftmq.cli.commands.bench.overload.report import Cell
+from raftmq.cli.commands.bench.overload.report import ScenarioResult
 from raftmq.cli.commands.bench.overload.scenarios import Scenario
 from raftmq.testing.load.client import Protocol
 from tests.cli.conftest import Command
@@ -29,13 +29,13 @@ pytestmark = pytest.mark.extended
 def test_overload_benchmark_scenario_fails_and_names_a_measurement_beyond_its_threshold(
     measurement: str, at_goal: float, beyond: float
 ) -> None:
-    assert Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: at_goal}).passed
-    cell = Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: beyond})
+    assert ScenarioResult(Protocol.GRPC, Scenario.TENFOLD, **{measurement: at_goal}).passed
+    cell = ScenarioResult(Protocol.GRPC, Scenario.TENFOLD, **{measurement: beyond})
     assert (cell.passed, cell.missed_goals) == (False, [measurement])
 
 
 def test_overload_benchmark_scenario_that_recorded_an_error_does_not_pass() -> None:
-    assert not Cell(Protocol.GRPC, Scenario.BURST, errors=["no answer"]).passed
+    assert not ScenarioResult(Protocol.GRPC, Scenario.BURST, errors=["no answer"]).passed
 
 
 def test_overload_benchmark_reports_the_slowest_send_with_and_without_the_fault_period() -> None:

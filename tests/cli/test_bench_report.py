@@ -11,7 +11,7 @@ from rich.console import Console
 
 from raftmq.cli.commands.bench import markdown, resource_usage, suite
 from raftmq.cli.commands.bench.resource_usage import ResourceReading, Usage
-from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, format_number
+from raftmq.cli.commands.bench.result import Baseline, Check, Figure, Latency, Result, format_number
 from raftmq.cli.exit_codes import CommandError
 from raftmq.testing import charts
 from raftmq.testing.charts import Line, Panel
@@ -24,8 +24,8 @@ def result(*, passed: bool = True) -> Result:
     return Result(
         benchmark="produce",
         setting="10 s | all",
-        figures=(Figure("acknowledged", 1500, "records/s", Floor("bare calls", 3000)),),
-        latencies=(Latency("ack", Percentiles(0.004, 0.005, 0.006, 0.1), Floor("echo", 0.002)),),
+        figures=(Figure("acknowledged", 1500, "records/s", Baseline("bare calls", 3000)),),
+        latencies=(Latency("ack", Percentiles(0.004, 0.005, 0.006, 0.1), Baseline("echo", 0.002)),),
         usage=(
             Usage("node 1", 0.5, 1_000_000, 3_000_000, 2_000_000, 0.0, 400),
             Usage("node 2", 0.7, 1_000_000, 2_000_000, 2_000_000, 0.0, 500),
@@ -47,14 +47,14 @@ def rendered(found: Result) -> str:
 def test_benchmark_throughput_and_latency_are_reported_as_ratios_to_the_machines_baseline() -> None:
     figure = result().figures[0]
     latency = result().latencies[0]
-    assert (figure.ratio, latency.ratio) == (0.5, 2.0)
+    assert (figure.baseline_ratio, latency.baseline_ratio) == (0.5, 2.0)
     assert figure.baseline_comparison == "0.50 of bare calls (3,000 records/s)"
     assert latency.baseline_comparison == "2.00 of echo (2 ms)"
 
 
 def test_bench_figure_without_a_baseline_has_no_ratio() -> None:
-    assert (Figure("x", 1, "s").ratio, Figure("x", 1, "s").baseline_comparison) == (None, "")
-    assert Figure("x", 1, "s", Floor("nothing", 0)).ratio is None
+    assert (Figure("x", 1, "s").baseline_ratio, Figure("x", 1, "s").baseline_comparison) == (None, "")
+    assert Figure("x", 1, "s", Baseline("nothing", 0)).baseline_ratio is None
     assert Latency("x", Percentiles(1, 1, 1, 1)).baseline_comparison == ""
 
 

@@ -11,7 +11,7 @@ from hypothesis import assume, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input.csv_reader import CsvTable
-from raftmq.cli.input.line_splitter import Lines, ReadOptions, RowError
+from raftmq.cli.input.line_splitter import LineSplitter, ReadOptions, RowError
 
 pytestmark = pytest.mark.extended
 
@@ -22,7 +22,7 @@ def table(
     data: str | bytes, key: str | None = "id", delimiter: str | None = None, *, exact: bool = False
 ) -> list[dict[str, str]]:
     reader = CsvTable(key, delimiter, exact=exact)
-    lines = Lines(ReadOptions(is_text=True, exact=exact), lambda _: None)
+    lines = LineSplitter(ReadOptions(is_text=True, exact=exact), lambda _: None)
     data = data.encode() if isinstance(data, str) else data
     found = [row for some in lines.feed(data) for line in some for row in reader.feed_line(line)]
     return found + [row for some in lines.end() for line in some for row in reader.feed_line(line)] + reader.end()

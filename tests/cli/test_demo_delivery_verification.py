@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.cli.commands.demo import delivery_verification
 from raftmq.cli.commands.demo.delivery_verification import ReadRecord, SentRecord
-from raftmq.testing.history.history import Replica
+from raftmq.testing.history.history import ReplicaFingerprint
 
 SENT = [
     SentRecord(0, b"N1", b"d0", 0, 0),
@@ -23,14 +23,16 @@ READ = [
     ReadRecord(1, 1, 2, None, b"d2"),
 ]
 EQUAL = [
-    Replica(node, f"{partition}", 7 + partition, f"hash{partition}", 2) for node in (1, 2, 3) for partition in (0, 1)
+    ReplicaFingerprint(node, f"{partition}", 7 + partition, f"hash{partition}", 2)
+    for node in (1, 2, 3)
+    for partition in (0, 1)
 ]
 
 
 def failed(
     sent: Sequence[SentRecord] = SENT,
     read: Sequence[ReadRecord] = READ,
-    replicas: Sequence[Replica] = EQUAL,
+    replicas: Sequence[ReplicaFingerprint] = EQUAL,
     rows: int = 4,
 ) -> dict[str, str]:
     """Checks that do not hold, with their evidence."""

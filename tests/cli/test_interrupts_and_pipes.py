@@ -18,7 +18,7 @@ import raftmq
 from raftmq.cli import main
 from raftmq.cli.command_runner import Target
 from raftmq.cli.commands import consume, produce
-from raftmq.cli.input.options import Extras
+from raftmq.cli.input.options import RecordAttributes
 from raftmq.cli.input.record_parser import Input
 from raftmq.client import Acks
 from raftmq.errors import NoLeader, NotEnoughReplicas, Unavailable
@@ -163,7 +163,7 @@ async def test_cancelled_produce_does_not_wait_for_the_delivery_timeout(
     monkeypatch.setattr(produce, "DRAIN_TIMEOUT_S", 0)
     cluster.create("orders")
     cluster.script("Produce", *[REFUSED] * 10_000)
-    sending = produce._Sender("orders", Acks.ALL, Extras([]))
+    sending = produce._Sender("orders", Acks.ALL, RecordAttributes([]))
     async with (
         raftmq.connect(cluster.addresses) as client,
         client.producer("orders", delivery_timeout_ms=2**31 - 1) as producer,

@@ -9,7 +9,14 @@ from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input import line_splitter
-from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, canonical_encoding, check_utf8
+from raftmq.cli.input.line_splitter import (
+    LINE_BYTES_MAX,
+    LineSplitter,
+    ReadOptions,
+    RowError,
+    canonical_encoding,
+    check_utf8,
+)
 
 PLAIN = ReadOptions()
 TEXT = ReadOptions(is_text=True)
@@ -20,7 +27,7 @@ CITIES = ["Köln", "上海", "", "Dublin"]
 def lines(data: bytes, reading: ReadOptions = PLAIN, size: int = 2**20) -> tuple[list[bytes], list[str]]:
     """The lines of a file that comes in chunks of a size, and what was noted."""
     notes: list[str] = []
-    reader = Lines(reading, notes.append)
+    reader = LineSplitter(reading, notes.append)
     found = [line for at in range(0, len(data), size) for some in reader.feed(data[at : at + size]) for line in some]
     return found + [line for some in reader.end() for line in some], notes
 
@@ -71,7 +78,7 @@ def test_binary_input_keeps_bytes_that_resemble_a_bom_or_crlf(first: bytes) -> N
 
 def test_streamed_input_yields_each_line_immediately() -> None:
     for reading, data in ((PLAIN, b"x\n"), (PLAIN, b"\xff\n"), (TEXT, b"{}\n"), (TEXT, b'{"a":1}\r\n')):
-        reader = Lines(reading, lambda _: None)
+        reader = LineSplitter(reading, lambda _: None)
         for _ in range(3):
             assert [line for some in reader.feed(data) for line in some] == [data[:-1]]
 
@@ -96,7 +103,7 @@ def test_piped_cli_input_keeps_carriage_returns_unless_it_has_a_bom_or_an_explic
         (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
     ):  # fmt: skip
         notes: list[str] = []
-        reader = Lines(reading, notes.append, is_stream=True)
+        reader = LineSplitter(reading, notes.append, is_stream=True)
         assert list(reader.feed(mark + b"x\r\n")) == [[expected]]
         assert bool(notes) == (reading is not EXACT)
 
@@ -109,7 +116,7 @@ def test_input_is_decoded_with_the_given_encoding(encoding: str) -> None:
 
 
 def test_undecodable_line_is_reported_after_the_valid_lines_before_it() -> None:
-    reader = Lines(ReadOptions("utf-8"), lambda _: None)
+    reader = LineSplitter(ReadOptions("utf-8"), lambda _: None)
     chunks = reader.feed(b"one\ntwo\n\xff\n")
     assert next(chunks) == [b"one", b"two"]
     with pytest.raises(RowError, match=r"not valid UTF-8: .*; set the encoding") as fault:
@@ -129,7 +136,7 @@ def test_excel_workbook_is_rejected_as_text_input() -> None:
 
 
 def test_input_line_over_the_size_limit_is_rejected() -> None:
-    reader = Lines(PLAIN, lambda _: None)
+    reader = LineSplitter(PLAIN, lambda _: None)
     for _ in range(LINE_BYTES_MAX // 2**20):
         assert list(reader.feed(bytes(2**20))) == []
     with pytest.raises(RowError, match="the line has more than 8,388,608 bytes"):

@@ -17,10 +17,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftmq.cli.push.endpoint import Endpoint, PushResult, origin_of, proxy_for, retry_after_ms
-from raftmq.cli.push.signing import SigningSecrets, headers_of, webhook_id
+from raftmq.cli.push.signing import SigningSecrets, build_webhook_headers, webhook_id
 from raftmq.cli.push.tls import TlsFiles
 from raftmq.cli.push.worker import LINES_PER_MINUTE, Pusher, RateLimitedLog
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from tests.cli.conftest import Command
 from tests.clock import LoopClock
 from tests.support.cli.webhooks import NEW, OLD, receiving
@@ -55,12 +55,12 @@ def test_webhook_id_is_stable_across_releases() -> None:
 
 @pytest.mark.parametrize("value", [b"a/b\r\nHost: other", b"a/b; c\n", b"", b"json", b"a/\xff", b"a/" + b"b" * 3_000])
 def test_webhook_push_replaces_an_invalid_content_type_header_with_the_default(value: bytes) -> None:
-    headers = headers_of(message(headers=[("content-type", value)]), [], 0, "text/plain")
+    headers = build_webhook_headers(message(headers=[("content-type", value)]), [], 0, "text/plain")
     assert headers["content-type"] == "text/plain"
 
 
 def test_webhook_push_omits_the_message_key_http_header_if_the_key_is_too_large() -> None:
-    assert "raftmq-key" not in headers_of(message(key=b"\xff" * 1_000), [], 0, "text/plain")
+    assert "raftmq-key" not in build_webhook_headers(message(key=b"\xff" * 1_000), [], 0, "text/plain")
 
 
 @pytest.mark.parametrize("broken", [None, "", "whsec_c2hvcnQ=", OLD.removeprefix("whsec_"), f"{NEW}\n{OLD}?"])
@@ -200,7 +200,9 @@ async def test_webhook_push_presents_a_renewed_tls_client_certificate_once_its_f
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     trusted = Authority.create("trusted")
-    old, new = (ca.issue("worker", ["127.0.0.1"], Use.NODE) for ca in (Authority.create("retired"), trusted))
+    old, new = (
+        ca.issue("worker", ["127.0.0.1"], CertificateUsage.NODE) for ca in (Authority.create("retired"), trusted)
+    )
     ca_file, own_file, receivers_file = (tmp_path / name for name in ("ca.pem", "worker.pem", "receiver.pem"))
     ca_file.write_bytes(trusted.certificate)
     own_file.write_bytes(old.certificate + old.key)
@@ -229,9 +231,12 @@ def test_webhook_push_selects_its_proxy_from_environment_variables_by_url_scheme
 def test_webhook_push_forwards_encoding_trace_and_routing_key_headers_without_header_injection() -> None:
     valid = {"content-encoding": "gzip", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "a=b"}
     own = [*((name.title(), value.encode()) for name, value in valid.items()), ("raftmq-routing-key", b"a.b\n")]
-    assert headers_of(message(headers=own), [], 0, "").items() >= {*valid.items(), ("raftmq-routing-key", "a.b%0A")}
+    assert build_webhook_headers(message(headers=own), [], 0, "").items() >= {
+        *valid.items(),
+        ("raftmq-routing-key", "a.b%0A"),
+    }
     invalid = [(name, value.encode() + b"\r\nHost: other") for name, value in valid.items()]
-    assert not headers_of(message(headers=invalid), [], 0, "").keys() & valid.keys()
+    assert not build_webhook_headers(message(headers=invalid), [], 0, "").keys() & valid.keys()
 
 
 async def push(count: int, respond: Callable[[float, bytes], PushResult]) -> tuple[list[float], list[bytes]]:

@@ -36,7 +36,7 @@ async def test_cancelled_cli_queue_worker_waits_for_its_handler_subprocess_and_a
     message = Message()
     end = tmp_path / "end"
     command = ["sh", "-c", f"until [ -e '{end}' ]; do sleep 0.01; done; exit {status}"]
-    piping = asyncio.create_task(CommandPipe(command, "billing").to_its_end(cast(QueueMessage, message)))
+    piping = asyncio.create_task(CommandPipe(command, "billing").process_uninterrupted(cast(QueueMessage, message)))
     await asyncio.sleep(0)  # it waits for the command
     piping.cancel()
     await asyncio.sleep(0)

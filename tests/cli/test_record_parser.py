@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:
-    parser = Input(form, key).parser()
+    parser = Input(form, key).create_parser()
     return [row for line in text.split(b"\n") for row in parser.take(line)] + parser.end()
 
 

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from raftmq.cli import status_formatting
-from raftmq.cli.status_formatting import Health, Level, Snapshot
+from raftmq.cli.status_formatting import ClusterSnapshot, Health, Level
 from raftmq.client.cluster import Survey
 from raftmq.client.types import (
     ClusterDescription,
@@ -29,7 +29,7 @@ from raftmq.client.types import (
     VersionHold,
 )
 from raftmq.core.metadata.image import REPLICATION_FACTORS
-from raftmq.health.assessment import CHOSEN_REPLICAS_VERSION, count_replicas, warnings
+from raftmq.health.assessment import CHOSEN_REPLICAS_VERSION, format_replica_count, warnings
 
 
 def node(number: int, *, fenced: bool = False, disk: str = "ample") -> ClusterNodeDescription:
@@ -66,10 +66,10 @@ def replica(number: int, *, role: str = "follower", suspect: bool = False) -> Re
 
 TOPIC = TopicDescription("orders", 1, (partition(0), partition(1)), 3, 2, 1024)
 CLUSTER = ClusterDescription("c", "local", (node(1), node(2), node(3)), 2, 3, (TOPIC,))
-GOOD = Snapshot(CLUSTER, {1: (replica(0, role="leader"),), 2: (replica(0),), 3: (replica(0),)})
+GOOD = ClusterSnapshot(CLUSTER, {1: (replica(0, role="leader"),), 2: (replica(0),), 3: (replica(0),)})
 
 
-def with_partition(changed: PartitionDescription) -> Snapshot:
+def with_partition(changed: PartitionDescription) -> ClusterSnapshot:
     topic = replace(TOPIC, partitions=(changed, TOPIC.partitions[1]))
     return replace(GOOD, cluster=replace(CLUSTER, topics=(topic,)))
 
@@ -77,7 +77,7 @@ def with_partition(changed: PartitionDescription) -> Snapshot:
 def test_a_cluster_without_fault_is_healthy() -> None:
     assert str(status_formatting.health(GOOD)) == "healthy: 3 nodes, controller on node 2; 2 partitions led and in sync"
     alone = replace(CLUSTER, nodes=(node(1),), controller=1, topics=(replace(TOPIC, partitions=(partition(0),)),))
-    one = Snapshot(alone, {1: (replica(0, role="leader"),)})
+    one = ClusterSnapshot(alone, {1: (replica(0, role="leader"),)})
     assert str(status_formatting.health(one)) == "healthy: 1 node, controller on node 1; 1 partition led and in sync"
 
 
@@ -138,13 +138,13 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         ),
     ],
 )
-def test_status_describes_each_kind_of_fault(snapshot: Snapshot, line: str) -> None:
+def test_status_describes_each_kind_of_fault(snapshot: ClusterSnapshot, line: str) -> None:
     assert str(status_formatting.health(snapshot)) == line
 
 
 def surveyed(
     *nodes: int, cut: Sequence[tuple[int, int]] = (), restraints: tuple[Restraint, ...] = (), version: str = "9.8.7"
-) -> Snapshot:
+) -> ClusterSnapshot:
     """Return a snapshot of three nodes, of which only `nodes` respond."""
     views = {
         node: replace(
@@ -165,7 +165,7 @@ def surveyed(
         for node in nodes
     }
     survey = Survey(views, {one: "no connection" for one in (1, 2, 3) if one not in nodes})
-    return Snapshot(survey.cluster, dict.fromkeys(nodes, ()), survey=survey)
+    return ClusterSnapshot(survey.cluster, dict.fromkeys(nodes, ()), survey=survey)
 
 
 def test_status_reports_two_dead_voters_of_three_as_a_lost_quorum() -> None:
@@ -223,7 +223,7 @@ def test_cluster_status_names_the_lagging_consumer_group_for_which_producers_are
     assert rendered_status(snapshot).count("9.8.7") == 3
 
 
-def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
+def with_access(snapshot: ClusterSnapshot, **access: Any) -> ClusterSnapshot:
     """As if each node had said this of its client port."""
     assert snapshot.survey is not None
     views = {
@@ -285,7 +285,7 @@ def test_cluster_status_warns_about_a_low_replication_factor_unless_it_was_set_e
 
 
 def test_topic_whose_replication_factor_is_changing_is_displayed_with_both_replica_counts() -> None:
-    assert count_replicas(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
+    assert format_replica_count(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
 
 
 def test_status_shows_a_recovering_replica_as_out_of_sync() -> None:
@@ -310,7 +310,7 @@ def test_cluster_status_reports_each_replicas_lag_behind_the_leader_or_none_if_u
     assert GOOD.lag("orders", 1, 1) is None
 
 
-def rendered_status(snapshot: Snapshot) -> str:
+def rendered_status(snapshot: ClusterSnapshot) -> str:
     out = io.StringIO()
     Console(file=out, width=120).print(status_formatting.render(snapshot))
     return out.getvalue()

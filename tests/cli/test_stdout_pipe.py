@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftmq.cli import stdout_pipe
-from raftmq.cli.stdout_pipe import AT_ONCE_BYTES, write_taken
+from raftmq.cli.stdout_pipe import AT_ONCE_BYTES, write_and_wait_for_reader
 
 LINES = b"a line\n" * 50_000
 """Far more than a pipe holds."""
@@ -29,7 +29,7 @@ def reading(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
 
 
 async def test_writing_to_a_full_pipe_does_not_block_the_event_loop(reading: int) -> None:
-    writing = asyncio.ensure_future(write_taken(LINES))
+    writing = asyncio.ensure_future(write_and_wait_for_reader(LINES))
     found = b""
     while len(found) < len(LINES) - AT_ONCE_BYTES:
         await asyncio.sleep(0)  # which would never come back from a write that blocks
@@ -44,7 +44,7 @@ async def test_writing_to_a_full_pipe_does_not_block_the_event_loop(reading: int
 
 @pytest.mark.parametrize("lines", [LINES, b"x" * 2 * AT_ONCE_BYTES])
 async def test_pipe_write_stays_pending_until_read_and_fails_if_the_reader_exits(reading: int, lines: bytes) -> None:
-    writing = asyncio.ensure_future(write_taken(lines))
+    writing = asyncio.ensure_future(write_and_wait_for_reader(lines))
     for _ in range(10):
         await asyncio.sleep(0)
     assert not writing.done()

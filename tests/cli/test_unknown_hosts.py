@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq import connect
-from raftmq.cli.exit_codes import ExitCode, explain_unknown_name
+from raftmq.cli.exit_codes import ExitCode, explain_unknown_host
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import NoLeader, Unavailable
 
@@ -27,13 +27,13 @@ async def test_unresolvable_host_name_is_reported_as_a_dns_failure(
     with pytest.raises(Unavailable) as refused:
         async with connect(closed_address, connect_timeout_ms=1_000):
             pass
-    assert explain_unknown_name(refused.value) is None, "nothing listens there: the name is not to blame"
+    assert explain_unknown_host(refused.value) is None, "nothing listens there: the name is not to blame"
 
-    explanation = explain_unknown_name(Unavailable("cannot connect to brokre:1", metadata={"host": "brokre"}))
+    explanation = explain_unknown_host(Unavailable("cannot connect to brokre:1", metadata={"host": "brokre"}))
     assert explanation is not None
     assert explanation.message.endswith("brokre:1: the name 'brokre' cannot be resolved (Name or service not known)")
     assert explanation.code is ExitCode.UNAVAILABLE
-    assert explain_unknown_name(NoLeader("x")) is None
+    assert explain_unknown_host(NoLeader("x")) is None
 
 
 async def test_connection_error_carries_the_host_name(closed_address: str) -> None:

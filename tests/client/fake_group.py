@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from raftmq.client._consume.commits import CommitMode, GroupSettings
 from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
+from raftmq.client._consume.membership import CoordinatorClient, MemberSettings, Partition
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.client._net.router import Router
 from raftmq.client.group_consumer import GroupConsumer
@@ -22,7 +22,7 @@ HOUR_MS = 3_600_000
 KEY = ("orders", 0)
 
 
-class Coordinator(CoordinatorCalls):
+class Coordinator(CoordinatorClient):
     """A coordinator that answers a heartbeat at once if the assignment has changed, and otherwise never.
 
     No test may therefore depend on the next periodic heartbeat.

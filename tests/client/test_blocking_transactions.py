@@ -121,7 +121,7 @@ async def test_sync_client_transaction_aborts_if_a_consumed_record_never_reached
                 pytest.raises(errors.Unavailable, match="interrupted while it was receiving a record"),
                 client.transaction("billing", orders),
             ):
-                client.run(orders._records._fill())
+                client.run(orders._records._buffer_next_item())
             assert next(orders).offset == 0
 
     await program(cluster, work)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.client._consume import commits
-from raftmq.client._consume.commits import commit_for_readers
+from raftmq.client._consume.commits import commit_on_behalf_of_members
 from raftmq.errors import GroupNotEmpty, UnknownMember
 from raftmq.v1 import groups_pb2
 from tests.support.client.commits import ScriptedCalls
@@ -26,7 +26,7 @@ def group(epoch: int, *readers: str) -> groups_pb2.DescribeConsumerGroupResponse
 
 async def test_external_offset_commit_to_an_active_group_is_resent_with_each_partition_owners_member_id() -> None:
     calls = ScriptedCalls(GroupNotEmpty("it has members"), group(7, "a", "b"), DONE)
-    assert await commit_for_readers(calls, dict.fromkeys(ORDERS, 5), "", 60_000) == {}
+    assert await commit_on_behalf_of_members(calls, dict.fromkeys(ORDERS, 5), "", 60_000) == {}
     asked = [(call.member_id, call.member_epoch, call.offsets[0].partition) for call in calls.asked[2:]]
     assert asked == [("a", 7, 0), ("b", 7, 1)]
 
@@ -37,11 +37,11 @@ async def test_external_offset_commit_to_an_active_group_retries_with_the_new_ow
     monkeypatch.setattr(commits, "MOVING_S", 0)
     full = GroupNotEmpty("it has members")
     calls = ScriptedCalls(full, group(7, "a"), UnknownMember("it left"), full, group(8, ""), full, group(9, "b"), DONE)
-    assert await commit_for_readers(calls, {ORDERS[0]: 5}, "", 60_000) == {}
+    assert await commit_on_behalf_of_members(calls, {ORDERS[0]: 5}, "", 60_000) == {}
     assert calls.asked[-1].member_id == "b"
 
 
 async def test_non_member_commit_for_a_topic_that_no_member_reads_fails_with_group_not_empty() -> None:
     calls = ScriptedCalls(GroupNotEmpty("it has members"), group(7, "a"))
-    refused = await commit_for_readers(calls, {("lines", 0): 5}, "", 60_000)
+    refused = await commit_on_behalf_of_members(calls, {("lines", 0): 5}, "", 60_000)
     assert isinstance(refused["lines", 0], GroupNotEmpty)

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client._consume.commits import Commits, commit_outside
+from raftmq.client._consume.commits import OffsetCommitter, commit_without_joining
 from raftmq.client._consume.membership import Membership
 from raftmq.common import grpc_status
 from raftmq.errors import (
@@ -39,7 +39,7 @@ def rejection() -> groups_pb2.CommitOffsetsResponse:
 
 
 async def commit(*answers: Any, timeout_ms: int = 60_000) -> dict[Any, RaftmqError]:
-    return await Commits(ScriptedCalls(*answers), cast(Membership, member()), timeout_ms).commit({KEY: 7})
+    return await OffsetCommitter(ScriptedCalls(*answers), cast(Membership, member()), timeout_ms).commit({KEY: 7})
 
 
 async def test_offset_commit_rejected_by_the_coordinator_fails_with_outcome_not_applied() -> None:
@@ -68,7 +68,7 @@ async def test_offset_commit_queued_before_a_rejoin_is_sent_with_the_old_member_
     answered = asyncio.Event()
     calls = ScriptedCalls(answered, groups_pb2.CommitOffsetsResponse())
     itself = member("before", 1)
-    commits = Commits(calls, cast(Membership, itself), 60_000)
+    commits = OffsetCommitter(calls, cast(Membership, itself), 60_000)
     first, second = (asyncio.create_task(commits.commit({KEY: offset})) for offset in (7, 8))
     await calls.is_asked.wait()
     itself.member_id = "after"
@@ -87,7 +87,7 @@ def sent(calls: ScriptedCalls) -> list[list[tuple[int, int, str]]]:
 
 async def test_commit_is_sent_only_if_its_offset_or_metadata_is_new() -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
-    commits = Commits(calls, cast(Membership, member()), 60_000)
+    commits = OffsetCommitter(calls, cast(Membership, member()), 60_000)
     both = {("orders", 0): 7, ("orders", 1): 3}
     await commits.commit(both, "of both")
     await commits.commit(both)  # nothing is new
@@ -101,7 +101,7 @@ async def test_offset_commit_below_the_committed_offset_is_skipped_by_default_bu
     further = PreconditionFailed("offset 9 is committed", metadata={"committed_offset": "9"})
     offsets = [groups_pb2.CommittedOffset(topic="orders", partition=0, offset=9)]
     calls = ScriptedCalls(further, groups_pb2.FetchOffsetsResponse(offsets=offsets), further)
-    commits = Commits(calls, cast(Membership, member()), 60_000)
+    commits = OffsetCommitter(calls, cast(Membership, member()), 60_000)
     assert await commits.commit({KEY: 7}) == {}
     assert await commits.commit({KEY: 8}) == {}
     assert (commits.committed, len(calls.asked)) == ({KEY: 9}, 2)
@@ -112,7 +112,7 @@ async def test_offset_commit_below_the_committed_offset_is_skipped_by_default_bu
 async def test_commit_from_outside_the_group_has_no_member_id() -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
     offsets = {("orders", 1): 3, ("orders", 0): 7}
-    assert await commit_outside(calls, offsets, {("orders", 1): "nightly"}, 60_000) == {}
+    assert await commit_without_joining(calls, offsets, {("orders", 1): "nightly"}, 60_000) == {}
     assert sent(calls) == [[(0, 7, ""), (1, 3, "nightly")]]
     assert [(call.group, call.member_id, call.member_epoch) for call in calls.asked] == [("billing", "", 0)]
 
@@ -129,7 +129,7 @@ async def test_commit_from_outside_the_group_has_no_member_id() -> None:
 async def test_invalid_offsets_are_rejected_before_the_commit_is_sent(offsets: Any, metadata: Any, field: str) -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
     with pytest.raises(InvalidArgument) as caught:
-        await commit_outside(calls, offsets, metadata, 60_000)
+        await commit_without_joining(calls, offsets, metadata, 60_000)
     assert (caught.value.field, caught.value.outcome) == (field, Outcome.NOT_APPLIED)
     assert not calls.asked
 
@@ -138,11 +138,11 @@ async def test_non_member_commit_rejected_on_retry_has_an_unknown_outcome() -> N
     """Between the two attempts, members may have joined or committed higher offsets."""
     for refused in (GroupNotEmpty("it has members"), NoLeader("nobody leads")):
         with pytest.raises(RaftmqError) as caught:
-            await commit_outside(ScriptedCalls(LOST, refused), {KEY: 7}, "", 50)
+            await commit_without_joining(ScriptedCalls(LOST, refused), {KEY: 7}, "", 50)
         assert caught.value.outcome is Outcome.UNKNOWN
     with pytest.raises(GroupNotEmpty) as caught:
-        await commit_outside(ScriptedCalls(GroupNotEmpty("it has members")), {KEY: 7}, "", 60_000)
+        await commit_without_joining(ScriptedCalls(GroupNotEmpty("it has members")), {KEY: 7}, "", 60_000)
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert (await commit_outside(ScriptedCalls(LOST, rejection()), {KEY: 7}, "", 60_000))[
+    assert (await commit_without_joining(ScriptedCalls(LOST, rejection()), {KEY: 7}, "", 60_000))[
         KEY
     ].outcome is Outcome.UNKNOWN

@@ -89,12 +89,12 @@ async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_o
 
     async def fetch(partitions: Sequence[Partition]) -> None:
         fetched.append(len(partitions))
-        member._commits.committed[KEY] = 0
+        member._committer.committed[KEY] = 0
         hour_s = HOUR_MS / 1000 if len(fetched) > 1 else 0
         member._membership._valid_until = asyncio.get_running_loop().time() + hour_s
 
     member._settings = replace(member._settings, on_assigned=assigned)
-    member._commits.fetch = fetch  # type: ignore[method-assign, assignment]
+    member._committer.fetch = fetch  # type: ignore[method-assign, assignment]
     async with member:
         assert (await anext(member)).offset == 0
 

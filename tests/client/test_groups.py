@@ -20,7 +20,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def answering(*answers: Any) -> ScriptedCalls:
         scripted = ScriptedCalls(*answers)
-        monkeypatch.setattr(groups, "CoordinatorCalls", lambda _router, _group: scripted)
+        monkeypatch.setattr(groups, "CoordinatorClient", lambda _router, _group: scripted)
         return scripted
 
     return answering

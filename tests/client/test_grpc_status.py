@@ -22,7 +22,7 @@ def test_every_error_round_trips_through_a_grpc_status(cls: type[RaftmqError], o
     assert type(received) is cls
     assert vars(received) == vars(sent)
     assert wire.code == cls.code
-    assert not grpc_status.is_bare(received)
+    assert not grpc_status.is_transport_error(received)
 
 
 def test_grpc_error_decodes_from_its_text_trailers_without_the_binary_status_details() -> None:
@@ -107,7 +107,7 @@ def test_grpc_status_without_trailers_has_an_unknown_outcome(
     received = grpc_status.decode(code, message, ())
     assert type(received) is expected
     assert received.outcome is Outcome.UNKNOWN
-    assert grpc_status.is_bare(received)
+    assert grpc_status.is_transport_error(received)
 
 
 TEXTS = ["", "plain", "x" * 5_000, "\N{SNOWMAN}" * 5_000, "\ud800 lone", "line\r\nbreak\x00"]

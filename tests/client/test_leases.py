@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from raftmq.client._queue.leases import Lease, LeasedDelivery, Leases
+from raftmq.client._queue.leases import Lease, LeasedDelivery, LeaseRenewer
 from raftmq.client.queue import QueueMessage
 from tests.clock import LoopClock
 from tests.support.client.leases import LEASE_MS, Partition, until
@@ -127,7 +127,7 @@ async def test_worker_warns_of_a_slow_handler_and_a_blocked_event_loop(
 
 
 async def _hold_late_messages() -> None:
-    leases = Leases(lambda partition: cast("Any", None), lambda _: None, LEASE_MS)
+    leases = LeaseRenewer(lambda partition: cast("Any", None), lambda _: None, LEASE_MS)
     late = Lease(LEASE_MS, asyncio.get_running_loop().time() - LEASE_MS)
     for offset in range(2):
         leases.start_renewing([LeasedDelivery("orders", 0, offset, b"", late)], late)

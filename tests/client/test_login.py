@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from raftmq.client._net.login import PasswordLogin, SecretFile, session_of
+from raftmq.client._net.login import PasswordLogin, SecretFile, create_session
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument
@@ -57,13 +57,13 @@ async def test_environment_variables_select_token_and_password_files(
     file = tmp_path / "secret"
     file.write_text("a token\n")
     monkeypatch.setenv("RAFTMQ_TOKEN_FILE", str(file))
-    session = session_of("", None, None, None, credentials)
+    session = create_session("", None, None, None, credentials)
     assert session._get_token is not None
     file.write_text("a newer token\n")
     assert await session._get_token(None) == ("a newer token", None)  # type: ignore[arg-type]
     monkeypatch.setenv("RAFTMQ_USER", "billing")
     with pytest.raises(InvalidArgument, match="RAFTMQ_PASSWORD_FILE"):
-        session_of("", None, None, None, credentials)
+        create_session("", None, None, None, credentials)
     monkeypatch.setenv("RAFTMQ_PASSWORD_FILE", str(file))
-    assert isinstance(session_of("", None, None, None, credentials)._get_token, PasswordLogin)
-    assert session_of("", None, None, None, None)._get_token is None, "it counts with TLS only"
+    assert isinstance(create_session("", None, None, None, credentials)._get_token, PasswordLogin)
+    assert create_session("", None, None, None, None)._get_token is None, "it counts with TLS only"

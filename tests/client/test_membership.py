@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership
+from raftmq.client._consume.membership import Assignment, CoordinatorClient, MemberSettings, Membership
 from raftmq.client._net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import FencedMember, RaftmqError
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.extended
 SESSION_MS = 500
 
 
-class Coordinator(CoordinatorCalls):
+class Coordinator(CoordinatorClient):
     """A coordinator whose first response takes longer than the session timeout."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Owner:
     def _fail(self, error: Exception) -> None:
         raise error
 
-    def _read_now(self) -> Assignment:
+    def _partitions_in_use(self) -> Assignment:
         return {}
 
 
@@ -65,7 +65,7 @@ async def test_group_member_ignores_an_assignment_received_after_its_session_tim
         await membership.stop()
 
 
-class StallingCoordinator(CoordinatorCalls):
+class StallingCoordinator(CoordinatorClient):
     """A coordinator that admits a member, stalls for a whole session, and then confirms or fences the member."""
 
     def __init__(self, is_fenced: bool) -> None:
@@ -108,7 +108,7 @@ async def test_static_group_member_heartbeats_with_its_old_epoch_instead_of_rejo
         assert coordinator.asked[:3] == [(coordinator.asked[0][0], epoch) for epoch in (0, 1, 1)]
 
 
-class SlowJoinCoordinator(CoordinatorCalls):
+class SlowJoinCoordinator(CoordinatorClient):
     """A coordinator that holds back a join, so that the member can be stopped while it is in progress."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.client._produce.produce_stream import COLLECT_MAX_S, WINDOW, WINDOW_BYTES, ProduceStream
 from raftmq.client._produce.sender import LOAD_BYTES
 from raftmq.common import grpc_status
-from raftmq.core.records.batch import seal_batch
+from raftmq.core.records.batch import build_batch
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, JOINED_BYTES_MAX
@@ -34,7 +34,7 @@ LOST = Fault(lose_answer=True)
 
 
 def request(value: bytes, topic: str = "t") -> broker_pb2.ProduceRequest:
-    batch = seal_batch(types_pb2.BatchHeader(count=1), encode_record(None, value, 0), types_pb2.CODEC_UNSPECIFIED)
+    batch = build_batch(types_pb2.BatchHeader(count=1), encode_record(None, value, 0), types_pb2.CODEC_UNSPECIFIED)
     return broker_pb2.ProduceRequest(topic=topic, partition=0, batch=batch)
 
 
@@ -198,7 +198,7 @@ async def test_grpc_produce_stream_stops_counting_timed_out_or_cancelled_request
     assert stream.in_flight == 0
     gate.set()
     answer = await stream.produce(request(b"on time"), timeout_ms=90_000)
-    assert grpc_status.is_bare(caught.value) is (caught.value.outcome is Outcome.UNKNOWN)
+    assert grpc_status.is_transport_error(caught.value) is (caught.value.outcome is Outcome.UNKNOWN)
     # Whatever had left by its deadline was stored all the same, and only that was said to be possible.
     left = [b"late"] if caught.value.outcome is Outcome.UNKNOWN else []
     assert partition.values()[: len(left)] == left
@@ -238,7 +238,7 @@ async def test_request_that_times_out_unsent_on_the_grpc_produce_stream_has_outc
     with pytest.raises(errors.DeadlineExceeded) as caught:
         await stream.produce(request(b"second"), timeout_ms=1)
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert not grpc_status.is_bare(caught.value)
+    assert not grpc_status.is_transport_error(caught.value)
     await stream.close()
     assert isinstance((await asyncio.gather(first, return_exceptions=True))[0], errors.Unavailable)
 

@@ -198,7 +198,7 @@ async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypat
     listener = PartitionListener()
     member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, on_revoked=listener, commit_interval_ms=HOUR_MS)
-    commit = member._commits.commit
+    commit = member._committer.commit
     is_committed = asyncio.Event()
     failures = [DeadlineExceeded("no answer")] * 2
 
@@ -209,7 +209,7 @@ async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypat
             is_committed.set()
         return await commit(offsets)
 
-    monkeypatch.setattr(member._commits, "commit", failing)
+    monkeypatch.setattr(member._committer, "commit", failing)
     async with member:
         await anext(member)
         coordinator.is_over.set()
@@ -239,7 +239,7 @@ async def test_partition_reassigned_during_revocation_is_still_consumed(monkeypa
     coordinator = ReassigningCoordinator()
     member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, commit_interval_ms=HOUR_MS)
-    commit = member._commits.commit
+    commit = member._committer.commit
 
     async def failing(offsets: Any) -> Any:
         if coordinator.is_over.is_set() and not coordinator.is_given_again.is_set():
@@ -248,7 +248,7 @@ async def test_partition_reassigned_during_revocation_is_still_consumed(monkeypa
             raise DeadlineExceeded("no answer")
         return await commit(offsets)
 
-    monkeypatch.setattr(member._commits, "commit", failing)
+    monkeypatch.setattr(member._committer, "commit", failing)
     async with member:
         await anext(member)
         coordinator.is_over.set()

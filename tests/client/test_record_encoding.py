@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq import NewRecord
 from raftmq.client._net.router import ClusterClock
-from raftmq.client._produce.record_encoding import encode, encode_batch, to_record
+from raftmq.client._produce.record_encoding import encode, encode_batch, record_to_proto
 from raftmq.core.records.batch import plain_records
 from raftmq.errors import InvalidArgument
 
@@ -62,7 +62,7 @@ def test_record_with_headers_encodes_like_protobuf(
 ) -> None:
     record = NewRecord(value, key, headers, stamp)
     clock = ClusterClock()
-    assert encode(record, clock).data == plain_records([to_record(record, clock)]).payload
+    assert encode(record, clock).data == plain_records([record_to_proto(record, clock)]).payload
 
 
 @given(PLAIN, st.data())
@@ -72,7 +72,7 @@ def test_fast_batch_encoder_gives_the_same_bytes_as_protobuf_for_records_with_he
     records = [record._replace(headers=data.draw(HEADERS)) for record in plain]
     together = encode_batch(records)
     assert together is not None
-    assert together.data == plain_records([to_record(record, ClusterClock()) for record in records]).payload
+    assert together.data == plain_records([record_to_proto(record, ClusterClock()) for record in records]).payload
 
 
 @pytest.mark.parametrize(

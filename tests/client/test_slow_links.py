@@ -70,7 +70,7 @@ async def test_rpcs_to_a_node_that_stops_answering_liveness_probes_fail_before_t
     results = await asyncio.gather(*polls, return_exceptions=True)
     assert [type(error) for error in results] == [errors.Unavailable] * 3
     assert all(isinstance(one, errors.Unavailable) and one.outcome is Outcome.UNKNOWN for one in results)
-    assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_bare(one) for one in results)
+    assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_transport_error(one) for one in results)
     assert channel.is_avoided
     monkeypatch.undo()
     relay.backward.set()
@@ -135,10 +135,10 @@ def test_rpc_timeout_grows_by_the_time_to_transfer_in_flight_bytes_at_the_measur
         pace.note_transfer(SMALL_BYTES, SMALL_BYTES / per_s)
     for size in sizes:
         pace.begin(size)
-    assert pace.load_ms >= min(1000 * sum(sizes) / per_s, MOST_MS) - 1
+    assert pace.in_flight_transfer_ms >= min(1000 * sum(sizes) / per_s, MOST_MS) - 1
     for size in sizes:
         pace.end(size)
-    assert pace.in_flight == pace.load_ms == 0
+    assert pace.in_flight == pace.in_flight_transfer_ms == 0
 
 
 @pytest.mark.parametrize(("seconds", "last"), [(0.0, MIB), (0.7, fetcher.FIRST_BYTES), (20.0, fetcher.LEAST_BYTES)])

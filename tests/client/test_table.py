@@ -153,8 +153,8 @@ async def test_topic_table_view_frees_its_tombstones_once_all_partitions_are_rea
     first, _ = cluster.create("t", partitions=2)
     put(first, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
     async with client.table("t") as table:
-        assert table._forgetting is not None
-        await table._forgetting
+        assert table._tombstone_cleanup_task is not None
+        await table._tombstone_cleanup_task
         assert not table._tombstones
 
 

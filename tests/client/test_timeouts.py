@@ -83,7 +83,7 @@ async def test_each_read_rpc_attempt_gets_a_third_of_the_timeout_and_a_write_att
     known = SimpleNamespace(image=SimpleNamespace(nodes={}), channels=lambda _: [Mock(call=call)])
     router = Router(cast(MetadataCache, known), QUICK)
     with pytest.raises(errors.DeadlineExceeded):
-        await router.to_any(lambda _: cast(Any, None), None, timeout_ms=60_000, judge=judge)
+        await router.send_to_any_node(lambda _: cast(Any, None), None, timeout_ms=60_000, judge=judge)
     assert max(asked) == pytest.approx(asked_ms, abs=10_000)
     assert len(asked) >= 60_000 // asked_ms
 
@@ -104,7 +104,7 @@ async def test_client_raises_a_nodes_error_rather_than_the_connection_failures_o
     known = SimpleNamespace(image=SimpleNamespace(nodes={}), channels=lambda _: [Mock(call=call)])
     router = Router(cast(MetadataCache, known), QUICK)
     with pytest.raises(errors.Unavailable) as caught:
-        await router.to_any(lambda _: cast(Any, None), None, timeout_ms=60_000, judge=may_retry_write)
+        await router.send_to_any_node(lambda _: cast(Any, None), None, timeout_ms=60_000, judge=may_retry_write)
     assert type(caught.value) is raised
 
 

@@ -66,7 +66,7 @@ def both(monkeypatch: pytest.MonkeyPatch) -> GroupConsumer:
     fetcher = type("Fresh", (FailingFetcher,), {})
     monkeypatch.setattr(group_consumer, "PartitionFetcher", fetcher)
     member = consumer(TwoPartitionCoordinator(), PartitionListener())
-    member._fetch = cast(FetchSettings, type("Settings", (), {"unavailable_timeout_ms": 120_000}))
+    member._fetch_settings = cast(FetchSettings, type("Settings", (), {"unavailable_timeout_ms": 120_000}))
     return member
 
 
@@ -93,8 +93,8 @@ async def test_group_consumer_raises_on_a_corrupt_batch_or_when_no_partition_is_
 
 def test_group_consumer_skips_trimmed_records_by_default() -> None:
     router = cast(Router, None)
-    assert member_of(router, ("t",), "g")._fetch.skip_trimmed
-    assert not member_of(router, ("t",), "g", on_trimmed="error")._fetch.skip_trimmed
+    assert member_of(router, ("t",), "g")._fetch_settings.skip_trimmed
+    assert not member_of(router, ("t",), "g", on_trimmed="error")._fetch_settings.skip_trimmed
 
 
 class TrimmedFetcher(Fetcher):

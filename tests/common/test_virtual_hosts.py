@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from raftmq.common.auth.acl_rules import NAME_MAX, is_own
-from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name, prefix_of, sibling_name
+from raftmq.common.auth.acl_rules import NAME_MAX, is_internal_topic_name
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name, name_in_same_vhost, prefix_of
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_random_amqp_names_always_map_to_broker_names_inside_their_own_virtual_h
         key = vhost.broker_name(name)
         assert re.fullmatch(r"([\w.-]+~)?[\w.-]+", key, re.ASCII)
         assert len(key) <= NAME_MAX
-        assert not is_own(key)
+        assert not is_internal_topic_name(key)
         assert prefix_of(key) == vhost.prefix
         assert DEFAULT_VHOST.contains(key) == (vhost == DEFAULT_VHOST)
-        assert vhost.broker_name(local_name(key)) == sibling_name(key, name) == key
+        assert vhost.broker_name(local_name(key)) == name_in_same_vhost(key, name) == key

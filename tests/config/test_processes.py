@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.common.ids import NodeId
-from raftmq.common.tls import node_name
+from raftmq.common.tls import node_dns_name
 from raftmq.common.tls.node_credentials import NodeTls
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
 from raftmq.config.certificates import secured_config
@@ -78,6 +78,6 @@ def test_node_certificate_is_valid_for_all_broker_processes_of_its_host_and_no_o
     files = secured_config(hosts("id: 1, host: a", "id: 2, host: b"), tmp_path).node(2).tls_files
     assert files is not None
     tls = NodeTls(files, 2, "c", is_host=lambda node: node in (1, 2, 5001))
-    names = (node_name(1, "c"),)
-    for problem in (tls.caller_problem, tls.server_problem):
+    names = (node_dns_name(1, "c"),)
+    for problem in (tls.caller_identity_problem, tls.server_identity_problem):
         assert [node for node in (1, 2, 1001, 1002, 2001, 5001) if not problem(names, node)] == [1, 1001, 2001]

@@ -27,7 +27,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.errors import NotFound
-from raftmq.protocols.amqp.declarations import GROUP, own_name
+from raftmq.protocols.amqp.declarations import GROUP, to_broker_name
 from raftmq.testing import cluster_launcher
 from tests.differential.rabbitmq_delays import DelayGenerator
 from tests.differential.rabbitmq_sequences import Generator
@@ -150,7 +150,7 @@ class Comparison:
         """A dead letter that replaces another in a full queue changes no count, so AMQP cannot show that it is late."""
         for name in filter(self._generator.parks_dead_letters, self._generator.queues):
             with suppress(NotFound):
-                _, (partition,) = await self._client.queues.describe_group(own_name(name), GROUP)
+                _, (partition,) = await self._client.queues.describe_group(to_broker_name(name), GROUP)
                 if partition.unrouted:
                     return False
         return True

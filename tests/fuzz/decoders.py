@@ -24,7 +24,7 @@ from raftmq.config import ConfigError, parse
 from raftmq.core.metadata import events
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import Window
-from raftmq.core.partition.queues.commands import Hold, QueueCommand, Routed, SettleKind
+from raftmq.core.partition.queues.commands import HoldRecordCopy, MarkDeadLettersRouted, QueueCommand, SettleKind
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
@@ -34,10 +34,10 @@ from raftmq.core.records.raft_membership_codec import decode_membership, encode_
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.controller.cluster_bootstrap import Formation
+from raftmq.node.controller.cluster_bootstrap import ClusterIdentity
 from raftmq.node.io_interfaces import (
-    Anchor,
-    LostTail,
+    LogAnchor,
+    LostWritesRecord,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
@@ -46,17 +46,29 @@ from raftmq.node.io_interfaces import (
     StateKind,
     StorageError,
 )
-from raftmq.node.storage.keys import decode_key_number, decode_number, key_group, pair_key, state_key, state_suffix
+from raftmq.node.storage.keys import (
+    decode_key_group,
+    decode_key_number,
+    decode_number,
+    generation_number_key,
+    state_key,
+    state_suffix,
+)
 from raftmq.node.storage.row_codec import (
     DiskIdentity,
     decode_identity,
-    decode_offset,
+    decode_offset_row,
     decode_replica,
     encode_identity,
-    encode_offset,
+    encode_offset_row,
     encode_replica,
 )
-from raftmq.node.storage.sync_checkpoint import MarkerLost, MarkerRecord, decode_mark, encode_mark
+from raftmq.node.storage.sync_checkpoint import (
+    MarkerLost,
+    SyncCheckpointRecord,
+    decode_checkpoint_record,
+    encode_checkpoint_record,
+)
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 from raftmq.v1 import types_pb2
@@ -123,7 +135,7 @@ def _stored_queue() -> bytes:
     partition.ack(granted.lease, 0, processed_keys=(b"key",))
     partition.settle(granted.lease, SettleKind.RETRY, 2)
     partition.settle(granted.lease, SettleKind.PARK, 3, reason="bad", error="it broke")
-    partition.ask(Hold(Offset(3), b"record"))
+    partition.ask(HoldRecordCopy(Offset(3), b"record"))
     return _stored_rows(partition.machine)
 
 
@@ -136,7 +148,7 @@ def _stored_state() -> bytes:
 
 def _stored_rows(machine: PartitionMachine) -> bytes:
     pieces = []
-    for kind, key, value in machine.take_rows():
+    for kind, key, value in machine.take_changed_rows():
         assert value is not None
         pieces.append(bytes([kind, len(key)]) + len(value).to_bytes(2, "big") + key + value)
     return b"".join(pieces)
@@ -149,7 +161,7 @@ _EVENTS: list[events.Event] = [
     events.AssignmentChanged(GroupId(3), (_REPLICA,)),
 ]
 _PARTS: list[SnapshotPart] = [
-    SnapshotHead(SnapshotMeta(LogIndex(9), Term(3), MEMBERS), bytes(8), LogIndex(1), Anchor(), LogIndex(1)),
+    SnapshotHead(SnapshotMeta(LogIndex(9), Term(3), MEMBERS), bytes(8), LogIndex(1), LogAnchor(), LogIndex(1)),
     SnapshotEntries(tuple(real_log(2))),
     SnapshotState(((StateKind.APPLIED, b"", b"row"),)),
     SnapshotEnd(bytes(16)),
@@ -160,14 +172,14 @@ nodes:
 timeouts: {heartbeat_interval_ms: 100}
 limits: {free_space_percent: 5}
 """
-_LOST = DiskIdentity(NodeId(1), StoreId(99), BootCount(4), LostTail(GroupId(5), Term(8)))
+_LOST = DiskIdentity(NodeId(1), StoreId(99), BootCount(4), LostWritesRecord(GroupId(5), Term(8)))
 
 DECODERS: dict[str, Decoder] = {
     "entry": Decoder(_read_stored_entry, _stored_entries(), (CorruptEntry,)),
     "entry_header": Decoder(lambda data: decode(data, None), [entry.row for entry in real_log(3)], (CorruptEntry,)),
     "replica_row": Decoder(decode_replica, [encode_replica(row()), encode_replica(row(suspect=True))], (StorageError,)),
     "offset_row": Decoder(
-        decode_offset, [encode_offset(e) for e in real_log(3) if e.kind is EntryKind.DATA], (StorageError,)
+        decode_offset_row, [encode_offset_row(e) for e in real_log(3) if e.kind is EntryKind.DATA], (StorageError,)
     ),
     "identity": Decoder(
         decode_identity,
@@ -175,13 +187,17 @@ DECODERS: dict[str, Decoder] = {
         (StorageError,),
     ),
     "marker": Decoder(
-        decode_mark, [encode_mark(StoreId(99), MarkerRecord(BootCount(3), 1234, Term(7), 5))], (MarkerLost,)
+        decode_checkpoint_record,
+        [encode_checkpoint_record(StoreId(99), SyncCheckpointRecord(BootCount(3), 1234, Term(7), 5))],
+        (MarkerLost,),
     ),
-    "pair_key": Decoder(
-        lambda data: decode_key_number(data, GENERATION), [pair_key(GENERATION, LogIndex(9))], (StorageError,)
+    "generation_number_key": Decoder(
+        lambda data: decode_key_number(data, GENERATION),
+        [generation_number_key(GENERATION, LogIndex(9))],
+        (StorageError,),
     ),
     "number": Decoder(decode_number, [bytes(8)], (StorageError,)),
-    "group_key": Decoder(key_group, [bytes(8)], (StorageError,)),
+    "group_key": Decoder(decode_key_group, [bytes(8)], (StorageError,)),
     "state_key": Decoder(
         lambda data: state_suffix(data, Generation(7), StateKind.PRODUCER),
         [state_key(Generation(7), StateKind.PRODUCER, b"producer")],
@@ -191,7 +207,7 @@ DECODERS: dict[str, Decoder] = {
     "state": Decoder(_read_state, [_stored_state(), _stored_queue()], (CorruptState,)),
     "command": Decoder(
         lambda data: commands.decode(data, commands.VERSION),
-        [commands.encode(commands.TickCommand()), commands.encode(commands.WindowCommand(Window(5, 6)))],
+        [commands.encode(commands.TickCommand()), commands.encode(commands.DeduplicationWindowCommand(Window(5, 6)))],
         (PoisonEntry,),
     ),
     "queue_command": Decoder(
@@ -201,7 +217,7 @@ DECODERS: dict[str, Decoder] = {
     ),
     "parkings_command": Decoder(
         lambda data: commands.decode(data, commands.PARKINGS_VERSION),
-        [commands.encode(QueueCommand((Routed(QueueId(5), (1, 2), True, (7, 9)),)))],
+        [commands.encode(QueueCommand((MarkDeadLettersRouted(QueueId(5), (1, 2), True, (7, 9)),)))],
         (PoisonEntry,),
     ),
     "metadata": Decoder(lambda data: events.decode(data, events.VERSION), [events.encode(_EVENTS)], (PoisonEntry,)),
@@ -215,7 +231,9 @@ DECODERS: dict[str, Decoder] = {
         [encode_part(part).SerializeToString() for part in _PARTS],
         (MalformedFrame, DecodeError),
     ),
-    "formation": Decoder(Formation.decode, [Formation("c" * 32, b"digest", (_REPLICA,)).encode()], (DecodeError,)),
+    "formation": Decoder(
+        ClusterIdentity.decode, [ClusterIdentity("c" * 32, b"digest", (_REPLICA,)).encode()], (DecodeError,)
+    ),
     "cluster_yml": Decoder(
         lambda data: parse(data.decode("utf-8", "replace"), base=Path("/")), [_CLUSTER], (ConfigError,)
     ),

@@ -20,7 +20,7 @@ from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.field_tables import encode_bare_table
-from raftmq.protocols.amqp.wire.message_envelope import write_properties
+from raftmq.protocols.amqp.wire.message_envelope import encode_properties
 from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
 from tests.integration.workload import until_logged
@@ -61,7 +61,7 @@ REFUSED = {
     "a method that is cut short": (methods.frame(1, 1, methods.encode("queue.declare")[:7]), 502),
     "a name that is no UTF-8": (method("queue.declare", name=b"\xff"), 502),
     "properties that lie": (PUBLISH + head(0, b"\x80\0\x09a"), 502),
-    "headers of an unknown type": (PUBLISH + head(0, write_properties({"headers": b"\1a?"})), 502),
+    "headers of an unknown type": (PUBLISH + head(0, encode_properties({"headers": b"\1a?"})), 502),
     "what only a server says": (method("basic.deliver"), 503),
     "a second start": (method("connection.start_ok", 0), 503),
     "a channel that is not open": (method("tx.select", 2), 504),
@@ -73,9 +73,9 @@ REFUSED = {
     "a channel beyond the last": (method("channel.open", 60_000), 530),
     "an unknown method": (methods.frame(1, 1, b"\0\x63\0\x63"), 540),
     "a message of an exabyte": (PUBLISH + head(2**60), 406),
-    "an expiration that is no number": (PUBLISH + head(0, write_properties({"expiration": b"-1"})), 406),
-    "another's user id": (PUBLISH + head(0, write_properties({"user_id": b"admin"})), 406),
-    "copies that are no list": (PUBLISH + head(0, write_properties({"headers": encode_bare_table({"CC": "q"})})), 406),
+    "an expiration that is no number": (PUBLISH + head(0, encode_properties({"expiration": b"-1"})), 406),
+    "another's user id": (PUBLISH + head(0, encode_properties({"user_id": b"admin"})), 406),
+    "copies that are no list": (PUBLISH + head(0, encode_properties({"headers": encode_bare_table({"CC": "q"})})), 406),
     "an invalid consumer of a missing queue": (method("basic.consume", name="gone", arguments={"x-priority": ""}), 404),
     "an acknowledgement of nothing": (method("basic.ack", tag=9), 406),
     "a binding with too many headers": (

@@ -68,7 +68,7 @@ def test_oversized_grpc_metadata_is_rejected_with_resource_exhausted(node: Node)
     with node.unchanged():
         error = node.call("/raftmq.v1.Broker/GetServerInfo", [b""], metadata=metadata).error
     assert error is not None
-    assert (error.code, grpc_status.is_bare(error)) == ("RESOURCE_EXHAUSTED", True)
+    assert (error.code, grpc_status.is_transport_error(error)) == ("RESOURCE_EXHAUSTED", True)
 
 
 @pytest.mark.parametrize("timeout", [1e-9, 1e6, 1e9])

@@ -10,7 +10,7 @@ import pytest
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster, SupervisorError
-from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._consume.membership import CoordinatorClient
 from raftmq.common import rpc_methods
 from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry
@@ -117,7 +117,7 @@ async def _reset(running: LocalCluster) -> bool:
 async def _remove_members(client: raftmq.Client, group: str) -> None:
     """Remove a group's members, because static members do not leave when they close."""
     described = await client.groups.describe(group)
-    calls = CoordinatorCalls(client._router, group)
+    calls = CoordinatorClient(client._router, group)
     for member in described.members:
         leave = groups_pb2.HeartbeatRequest(
             group=group, member_id=member.member_id, member_epoch=described.epoch, leave=True

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.common.tls.certificate_authority import Authority, Use, _certificate_builder, _common_name
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage, _certificate_builder, _common_name
 from raftmq.config.certificates import secured_config
 from tests.integration.clusters import configuration, end
 
@@ -72,5 +72,5 @@ def _from_intermediate_ca(files: Path, user: str) -> str:
     draft = _certificate_builder(_common_name("intermediate"), issuer, root_key, key.public_key(), days=1)
     draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     intermediate = Authority(draft.sign(root_key, hashes.SHA256()), key)
-    own = intermediate.issue(user, (), Use.CLIENT)
+    own = intermediate.issue(user, (), CertificateUsage.CLIENT)
     return (own.key + own.certificate + root + intermediate.certificate).decode()

@@ -11,7 +11,7 @@ from grpc import aio
 
 import raftmq
 from raftmq.errors import PreconditionFailed
-from raftmq.health.assessment import Level, Snapshot, health
+from raftmq.health.assessment import ClusterSnapshot, Level, health
 from raftmq.v1 import monitoring_pb2, monitoring_pb2_grpc
 from tests.cli.conftest import raftmq_command
 from tests.integration.workload import Workload, until
@@ -26,7 +26,7 @@ async def test_replicas_stay_in_sync_across_a_cut_link_which_the_status_and_a_me
 
         async def reports(level, phrase):
             survey = await load.client.cluster.survey()
-            status = health(Snapshot(survey.cluster, survey.replicas, {}, survey))
+            status = health(ClusterSnapshot(survey.cluster, survey.replicas, {}, survey))
             return status.level is level and phrase in status.reasons[0] and "out of sync" not in str(status)
 
         await load.more()

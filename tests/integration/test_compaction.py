@@ -59,7 +59,7 @@ async def test_replicas_converge_after_nodes_are_killed_during_log_compaction(cl
     async def has_finished(node: NodeId) -> bool:
         await cluster.stop(node)
         report = await asyncio.to_thread(verify, cluster.config.node(node).entry.data)
-        assert report.is_sound, report.findings
+        assert report.has_no_errors, report.findings
         await cluster.start(node)
         await cluster.wait_ready()
         kept = [finding.text for finding in report.findings if finding.text.startswith("compacted")]

@@ -48,7 +48,7 @@ from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
 from raftmq.server.console.pages import Console
-from raftmq.server.observe.endpoints import Pages
+from raftmq.server.observe.endpoints import MonitoringEndpoints
 from raftmq.server.observe.node_components import NodeParts
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
@@ -152,7 +152,7 @@ async def _peers(endpoint: Endpoint, size: int) -> AsyncIterator[Said]:
 def _routes(folder: Path) -> Iterator[tuple[str, str, str]]:
     """Method, path and body of all pages, with each method of the API."""
     observed = NodeParts(load(folder / "cluster.yml").node(NodeId(1)), CallCounts())
-    for route in Pages(observed, Console(observed).add_routes).application().router.routes():
+    for route in MonitoringEndpoints(observed, Console(observed).add_routes).application().router.routes():
         path = route.get_info().get("formatter") or route.get_info()["path"]
         if "{method}" not in path:
             yield route.method, path.replace("{name}", "index.html"), "{}"

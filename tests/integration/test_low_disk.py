@@ -27,7 +27,7 @@ NODE = NodeId(1)
 def disk(tmp_path: Path) -> Iterator[Path]:
     """A small file system of its own."""
     place = tmp_path / "disk"
-    if reason := disk_mounts.mount_small(place):
+    if reason := disk_mounts.mount_small_tmpfs(place):
         pytest.skip(reason)
     yield place
     disk_mounts.unmount(place)

@@ -21,7 +21,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import load
 from raftmq.server.definitions.rabbitmq.export_schema import validate_definitions
-from raftmq.server.definitions.rabbitmq.import_plan import plan_of
+from raftmq.server.definitions.rabbitmq.import_plan import plan_vhost_import
 from tests.integration.clusters import end, free_ports
 from tests.integration.workload import until_logged
 from tests.protocols.amqp.client import dialled, rejection
@@ -212,7 +212,7 @@ async def test_management_api_exports_the_imported_rabbitmq_definitions_except_f
     exported = await node.get("definitions")
     assert (exported["users"], "password" in json.dumps(exported)) == ([], False)
     for vhost in ("/", "live"):
-        before, after = (plan_of(validate_definitions(document), vhost) for document in (EXPORT, exported))
+        before, after = (plan_vhost_import(validate_definitions(document), vhost) for document in (EXPORT, exported))
         assert after == before
     assert (await node.get("definitions/live"))["queues"] == [
         {"name": "q", "durable": True, "auto_delete": False, "arguments": {"x-queue-type": "quorum"}}

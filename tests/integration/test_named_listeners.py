@@ -19,7 +19,7 @@ from grpc import aio
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.config import ClusterConfig, dump, load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.listeners import ListenerEntry
@@ -50,12 +50,12 @@ def _write_certificates(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the cluster's certificates, a server certificate of another authority, and one without a common name."""
     directory = CertificateDirectory.from_config_file(file)
     make(directory)
-    public = Authority.create("public").issue("public", ("127.0.0.1",), Use.NODE)
+    public = Authority.create("public").issue("public", ("127.0.0.1",), CertificateUsage.NODE)
     for name, content in (("public.pem", public.certificate), ("public.key", public.key), ("roots.pem", public.roots)):
         file.with_name(name).write_bytes(content)
     organization = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "shop")])
     monkeypatch.setattr("raftmq.common.tls.certificate_authority._common_name", lambda _: organization)
-    unnamed = directory.authority().issue("", ("billing",), Use.CLIENT)
+    unnamed = directory.authority().issue("", ("billing",), CertificateUsage.CLIENT)
     file.with_name("billing.pem").write_bytes(unnamed.key + unnamed.certificate + unnamed.roots)
 
 

@@ -24,7 +24,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.queue_admin import PeekedMessage, State
 from raftmq.common.ids import NodeId
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.settings import QueueSettings
 from tests.integration.clusters import free_ports
 from tests.integration.workload import until
@@ -264,7 +264,7 @@ async def test_systemd_push_worker_leases_up_to_its_concurrency_and_drains_on_si
 
 async def test_push_worker_verifies_the_server_and_presents_a_client_certificate(queue: Queue) -> None:
     authority = Authority.create("receivers")
-    pems = authority.issue("receiver", ["127.0.0.1"], Use.NODE)
+    pems = authority.issue("receiver", ["127.0.0.1"], CertificateUsage.NODE)
     (queue.folder / "ca.pem").write_bytes(authority.certificate)
     (queue.folder / "receiver.pem").write_bytes(pems.certificate + pems.key)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

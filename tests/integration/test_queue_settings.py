@@ -179,7 +179,7 @@ async def check_circuit_breaker(client: Client, cluster: LocalCluster) -> None:
 
     async def listed_as_open() -> int:
         request = monitoring_pb2.ListQueueActivityRequest(name_contains=name)
-        answer = await client._router.to_any(
+        answer = await client._router.send_to_any_node(
             rpc_methods.LIST_QUEUE_ACTIVITY, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read
         )
         return sum(queue.open_breakers for queue in answer.queues)

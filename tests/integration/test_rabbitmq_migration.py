@@ -21,7 +21,7 @@ from raftmq.cli.commands.rabbitmq.topology_import import import_topology
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import plan_of
+from raftmq.server.definitions.rabbitmq.import_plan import plan_vhost_import
 from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
 from tests.protocols.amqp.client import Client, connected, until
@@ -175,7 +175,9 @@ async def test_rabbitmq_import_creates_all_topics_and_bindings_when_new_topics_h
             raise error
 
         monkeypatch.setattr(client.admin, "create_topics", late)
-        imported = await import_topology(client, [plan_of(Definitions.model_validate(SHOP), "/")], (), dry_run=False)
+        imported = await import_topology(
+            client, [plan_vhost_import(Definitions.model_validate(SHOP), "/")], (), dry_run=False
+        )
         assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
 
 

@@ -7,7 +7,7 @@ import pytest
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
-from raftmq.node.storage.keys import Family, pair_key
+from raftmq.node.storage.keys import Family, generation_number_key
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
 from tests.integration.workload import Workload, until
@@ -25,10 +25,10 @@ async def test_replica_with_a_corrupt_log_is_rebuilt_while_the_cluster_keeps_ser
         store = RocksStore(directory, node=NODE)
         damaged = store.replicas()[-1]
         batch = store._database.batch()
-        batch.put(Family.LOG, pair_key(damaged.generation, damaged.raft_start + 1), b"scratched")
+        batch.put(Family.LOG, generation_number_key(damaged.generation, damaged.raft_start + 1), b"scratched")
         store._database.write(batch)
         store.close()
-        assert not verify(directory).is_sound
+        assert not verify(directory).has_no_errors
         await cluster.start(NODE)
         await load.more()
         await load.check()
@@ -44,5 +44,5 @@ async def test_replica_with_a_corrupt_log_is_rebuilt_while_the_cluster_keeps_ser
     assert "damaged replica is rebuilt" in cluster.log_tail(NODE, 1000)
     assert await cluster.stop(NODE)
     report = verify(directory)
-    assert report.is_sound, report.findings
+    assert report.has_no_errors, report.findings
     assert damaged.generation not in [replica.generation for replica in report.replicas]

@@ -14,7 +14,7 @@ import yaml
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.cluster_launcher import running_cluster
 from tests.integration.clusters import configuration, show_logs
 from tests.integration.workload import until
@@ -165,5 +165,5 @@ async def test_chaos_upgrade_from_a_previous_release_passes_and_raises_the_clust
     executable.chmod(0o755)
     plan = short_runs.short("[{fault: upgrade, raise_version: true, at: 3}]")
     _, verdict, _ = await short_runs.run(plan, tmp_path, executable)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     assert verdict.faults[0]["evidence"]["cluster_version"] == [release.cluster_version, CLUSTER_VERSION]

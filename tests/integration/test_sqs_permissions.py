@@ -14,7 +14,7 @@ from raftmq.client import AccessRule
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import CertificateDirectory, make
-from raftmq.protocols.sqs.stored_attributes import label_of
+from raftmq.protocols.sqs.stored_attributes import parse_label
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
 from tests.protocols.sqs.speaker import SqsJsonClient, arn, redrive, refused, sqs_json_client
@@ -91,7 +91,7 @@ async def check_move_tasks_run_as_their_creator(
     await admin.ask("StartMessageMoveTask", SourceArn=arn("anns-bin"))
     await wait_for_value(status_of, ann, "anns-bin", value="COMPLETED")
 
-    label = label_of((await client.admin.describe_topic("anns-dead")).sqs_settings)
+    label = parse_label((await client.admin.describe_topic("anns-dead")).sqs_settings)
     forged = label.moves[0].model_copy(update={"id": "forged", "status": "RUNNING", "user": "admin", "seal": "ä"})
     await client.admin.alter_topic("anns-dead", sqs_settings=label.model_copy(update={"moves": (forged,)}).text)
     await wait_for_value(status_of, ann, "anns-dead", value="FAILED")

@@ -19,7 +19,7 @@ from raftmq.config.models import TieredStorage
 from raftmq.errors import PreconditionFailed
 from raftmq.node.backup import offline_reader
 from raftmq.server.observe.metrics import CATALOGUE
-from raftmq.testing.cluster_launcher import HOST, entry, running_cluster, with_nodes
+from raftmq.testing.cluster_launcher import HOST, entry, make_config_for_nodes, running_cluster
 from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
@@ -92,7 +92,7 @@ async def test_every_protocol_reads_records_evicted_to_tiered_storage(
     )
     *ports, kafka, amqp, sqs = free_ports(6)
     node = entry(1, tmp_path, tuple(ports), kafka_port=kafka, amqp_port=amqp, sqs_port=sqs)
-    cluster = LocalCluster(with_nodes("tiered", (node,)).model_copy(update={"tiered_storage": tiered}))
+    cluster = LocalCluster(make_config_for_nodes("tiered", (node,)).model_copy(update={"tiered_storage": tiered}))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", READER_KEY_ID)
     async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
         refused = await raftmq_command("topic", "create", TOPIC, "--tiered", "--bootstrap", cluster.bootstrap)

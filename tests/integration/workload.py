@@ -153,7 +153,7 @@ class Workload:
             async for record in consumer:
                 if record.value != UNKNOWN:
                     assert record.value is not None
-                    history.add_stored(f"{record.partition}", record.offset, int(record.value))
+                    history.append_to_final_log(f"{record.partition}", record.offset, int(record.value))
         for bounds in await self.client.list_offsets(TOPIC):
             history.final.setdefault(
                 history.partitions.number_for(f"{bounds.partition}"), FinalLog()

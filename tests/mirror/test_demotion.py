@@ -43,12 +43,12 @@ async def copy(client: Client, offset: int) -> None:
 
 def test_mirror_partition_ignores_commands_from_an_old_epoch_to_make_it_read_only_or_writable() -> None:
     demoted = NO_MIRROR.as_fenced(0).as_demoted(1, Offset(5))
-    assert demoted.accepts(Offset(5))
+    assert demoted.may_append_at(Offset(5))
     assert demoted.as_fenced(0) == demoted
     promoted = demoted.as_fenced(1)
     assert not promoted.is_demoted
     assert promoted.as_demoted(1, Offset(9)) == promoted
-    assert promoted.as_demoted(2, Offset(9)).accepts(Offset(9))
+    assert promoted.as_demoted(2, Offset(9)).may_append_at(Offset(9))
 
 
 def test_topic_turned_into_a_mirror_rejects_produce_even_if_the_node_has_stale_metadata(

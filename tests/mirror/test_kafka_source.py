@@ -17,7 +17,7 @@ from confluent_kafka.admin import ConfigEntry, ConfigSource
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import connect
 from raftmq.mirror.destination import Destination
-from raftmq.mirror.kafka_source import KafkaSource, connect_kafka, read_configs
+from raftmq.mirror.kafka_source import KafkaSource, connect_kafka, translate_topic_configs
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.testing.cluster_launcher import HOST, configuration, running_cluster
@@ -90,7 +90,7 @@ async def test_kafka_consumer_reads_the_same_records_from_source_and_mirror(tmp_
 def test_kafka_topic_without_a_cleanup_policy_is_mirrored_without_retention(policy: str, retention_ms: int) -> None:
     configs = {"cleanup.policy": policy, "retention.ms": "3000"}
     entries = {name: ConfigEntry(name, value, ConfigSource.DYNAMIC_TOPIC_CONFIG) for name, value in configs.items()}
-    settings, findings = read_configs(TOPIC, entries)
+    settings, findings = translate_topic_configs(TOPIC, entries)
     assert (settings["retention_ms"], findings) == (retention_ms, [])
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftmq.cli.commands.mirror import _compare
+from raftmq.cli.commands.mirror import _wait_for_comparison
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.mirror.destination import Destination
@@ -28,19 +28,21 @@ async def report(cluster: FrontEndCluster, *reports: Finding | None) -> None:
         topics = [one for one in await client.admin.list_topics() if one.name == COPY]
         topic = topics[0] if topics else await mirrored_topic(client, records_at(0))
         for finding in reports:
-            await Destination(client).report(topic, 0, 1, {}, comparison=to_wire([finding]) if finding else None)
+            await Destination(client).report_progress(
+                topic, 0, 1, {}, comparison=to_wire([finding]) if finding else None
+            )
 
 
 async def last_known_after_a_crash(cluster: FrontEndCluster) -> list[Finding]:
     for node in cluster.sim.nodes.values():
         node.kill()
         node.store.crash()
-        cluster.sim.start_again(node)
+        cluster.sim.restart_if_stopped(node)
     await asyncio.sleep(20)
     async with cluster.grpc() as client:
         (current,) = await describe_topics(Destination(client), [COPY])
         assert current.findings is None, "an inherited comparison must not confirm a copy"
-        return (await _compare(client, ["*"], (), None)).differences
+        return (await _wait_for_comparison(client, ["*"], (), None)).differences
 
 
 def machine(cluster: FrontEndCluster) -> PartitionMachine:

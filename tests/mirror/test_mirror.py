@@ -28,7 +28,7 @@ from raftmq.mirror.quarantine import RETRY_S
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.source import MirrorError, SourceChanged, SourceGroup, SourceTopic
 from raftmq.node.broker import broker_service
-from raftmq.node.broker.mirror.findings import check_comparison, redact
+from raftmq.node.broker.mirror.findings import check_comparison, redact_hidden_names
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
@@ -89,7 +89,7 @@ def test_mirror_topic_accepts_writes_only_from_the_mirror_until_promoted_then_on
         enlist = transactions_pb2.EnlistRequest(transaction=transaction, partitions=[{"topic": COPY}])
         with pytest.raises(TopicReadOnly):
             await destination.write(rpc_methods.ENLIST, enlist)
-        await destination.report(topic, 0, 10, {})
+        await destination.report_progress(topic, 0, 10, {})
         assert (await describe_topics(destination, [COPY]))[0].lag == 7
 
         fence = mirrors_pb2.FenceMirrorRequest(topic=COPY, partition=0)
@@ -472,7 +472,7 @@ def test_mirror_difference_report_hides_resource_names_that_the_caller_may_not_d
         Finding(Kind.BINDINGS, "from secret", "mine"),
         Finding(Kind.USERS, "user secret"),
     ]
-    redact(comparison := to_wire([own, *secrets]), lambda _, name: name == "mine")
+    redact_hidden_names(comparison := to_wire([own, *secrets]), lambda _, name: name == "mine")
     assert "secret" not in str(comparison)
     assert own in from_wire(comparison)
     assert len(comparison.findings) == 5
@@ -509,7 +509,7 @@ def test_key_value_view_of_a_mirrored_topic_picks_the_newer_value_if_a_key_is_in
 
 def test_waiting_for_a_mirror_to_catch_up_ignores_a_status_report_sent_before_the_wait() -> None:
     async def scenario(client: Client) -> None:
-        await Destination(client).report(await mirrored_topic(client, records_at(0)), 0, 1, {})
+        await Destination(client).report_progress(await mirrored_topic(client, records_at(0)), 0, 1, {})
         confirmation = await wait_for_mirror(Destination(client), [COPY], 0.59)
         assert (confirmation.is_confirmed, confirmation.silent) == (False, [COPY])
 

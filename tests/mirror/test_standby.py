@@ -23,7 +23,7 @@ from raftmq.mirror.batch_builder import pack
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
-from raftmq.mirror.source import Slice, SourceTopic
+from raftmq.mirror.source import RecordSlice, SourceTopic
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.settings import QueueSettings
 from raftmq.testing.cluster_launcher import configuration, running_cluster
@@ -241,6 +241,6 @@ async def test_mirror_accepts_a_record_of_the_largest_amqp_message(pair: Pair) -
     destination = Destination(pair.east)
     value = os.urandom(16 * 1024 * 1024)
     await destination.create(SourceTopic("live~scans", "a test", 1, {}), 0)
-    (append,) = pack(Slice(1, [0], [encode_record(None, value)]), 0)
+    (append,) = pack(RecordSlice(1, [0], [encode_record(None, value)]), 0)
     await destination.append(await pair.east.admin.describe_topic("live~scans"), 0, append, 1)
     assert (await pair.east.list_offsets("live~scans"))[0].high_watermark == 1

@@ -36,7 +36,7 @@ def new_number_for_a_retry(patch: Patch) -> None:
 )
 def repeat_what_is_unknown(patch: Patch) -> None:
     """A producer without idempotence sends again what may have been stored."""
-    patch.setattr(ProducerBatch, "note", lambda self, outcome: None)
+    patch.setattr(ProducerBatch, "note_send_outcome", lambda self, outcome: None)
 
 
 @mutant(AREA)
@@ -50,10 +50,10 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
     """Batches that must be sent again are queued the wrong way round."""
 
     def take_back(self: PartitionSender) -> None:
-        window = self._window
-        self._window = []
+        window = self._in_flight_batches
+        self._in_flight_batches = []
         for batch in window:
-            self._sealed.appendleft(batch)
+            self._sealed_batches.appendleft(batch)
 
     patch.setattr(PartitionSender, "_requeue_in_flight", take_back)
 
@@ -72,7 +72,7 @@ def doubtful_batch_renumbered(patch: Patch) -> None:
     give_up = PartitionSender._fail_oldest_batch
 
     def giving_up(self: PartitionSender, batch: ProducerBatch, error: Any) -> None:
-        for other in self._sealed:
+        for other in self._sealed_batches:
             if other is not batch:
                 other.outcome = Outcome.NOT_APPLIED
         give_up(self, batch, error)

@@ -30,7 +30,7 @@ def only_neighbours_are_offered(patch: Patch) -> None:
 @mutant(AREA, PROGRESS, "test_clients_get_on_with_one_link_cut_and_its_traffic_returns")
 def relayed_for_ever(patch: Patch) -> None:
     """Connections never return to a link that has healed."""
-    rewrite(patch, PathFinder, "_return_when_steady", "self._switch(peer, DIRECT)", "pass")
+    rewrite(patch, PathFinder, "_restore_direct_when_stable", "self._switch_path(peer, DIRECT)", "pass")
 
 
 @mutant(AREA, PROGRESS, "test_repeated_cuts_of_one_link_are_bypassed_before_a_node_falls_out_of_sync")
@@ -48,7 +48,7 @@ def return_to_a_lossy_link(patch: Patch) -> None:
 @mutant(AREA, PATHS, "test_link_is_not_used_while_it_flaps")
 def return_to_a_flapping_link(patch: Patch) -> None:
     """Checks of the direct path count although others failed between them."""
-    rewrite(patch, PathFinder, "_return_when_steady", "else 0", "else passed")
+    rewrite(patch, PathFinder, "_restore_direct_when_stable", "else 0", "else passed")
 
 
 @mutant(AREA, PATHS, "test_link_that_relapses_must_be_steady_for_twice_as_long")
@@ -73,7 +73,7 @@ def path_checked_with_small_packets(patch: Patch) -> None:
 @mutant(AREA, TUNNELS, "test_death_of_a_relay_is_not_taken_for_that_of_the_peer")
 def relayed_peer_probed_directly(patch: Patch) -> None:
     """A firewall's rejection on the broken link counts as proof that the peer is dead."""
-    rewrite(patch, PeerLink, "_dial", "if path != DIRECT:", "if False:")
+    rewrite(patch, PeerLink, "_run_stream_and_probe", "if path != DIRECT:", "if False:")
 
 
 @mutant(AREA, TUNNELS, "test_relay_holds_bounded_memory_for_a_target_that_reads_nothing")
@@ -89,7 +89,7 @@ def leader_notice_dropped(patch: Patch) -> None:
         patch,
         ReplicaManager,
         "on_frame",
-        "                    self._leading.store_announcement(notice)",
+        "                    self._leader_table.store_announcement(notice)",
         " " * 20 + "pass",
     )
 

@@ -14,7 +14,7 @@ from raftmq.core.raft.messages import AppendEntries, AppendReply, TimeoutNow
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import EntryKind
-from raftmq.node.replica.liveness.leader_tracking import Barriers
+from raftmq.node.replica.liveness.leader_tracking import ReadBarriers
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consensus"
@@ -180,7 +180,7 @@ def old_mark_speaks_for_new_entries(patch: Patch) -> None:
 @mutant(AREA, "tests/node/partition/test_local_partitions.py", "test_reading_the_latest_offset_requires_a_quorum")
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader takes its own word for being one."""
-    patch.setattr(Barriers, "barrier", lambda self, group, now, done: done(True))
+    patch.setattr(ReadBarriers, "barrier", lambda self, group, now, done: done(True))
 
 
 @mutant(

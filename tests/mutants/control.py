@@ -9,9 +9,9 @@ from typing import Any
 from raftmq.core.metadata import topics
 from raftmq.core.raft.types import Role
 from raftmq.node.controller import reconciler
-from raftmq.node.controller.control_loop import Sessions
+from raftmq.node.controller.control_loop import NodeSessions
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.proposal_batching import Decisions
+from raftmq.node.controller.proposal_batching import MetadataChangeQueue
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.replica.liveness.leader_tracking import LeaderTable
 from raftmq.node.replica.local_replicas import LocalReplicas
@@ -29,7 +29,7 @@ LEADING = "tests/node/replica/test_leader_table.py"
 )
 def decide_on_an_old_image(patch: Patch) -> None:
     """The controller decides before everything in its log is applied."""
-    patch.setattr(Decisions, "_is_caught_up", staticmethod(lambda group: True))
+    patch.setattr(MetadataChangeQueue, "_is_caught_up", staticmethod(lambda group: True))
 
 
 @mutant(
@@ -55,7 +55,7 @@ def deny_topics_while_replaying(patch: Patch) -> None:
 @mutant(AREA, "tests/node/controller/test_reconciler.py", "test_replicas_are_created_and_removed_with_their_topic")
 def deleted_replicas_stay(patch: Patch) -> None:
     """A node keeps its replica of a topic that was deleted."""
-    patch.setattr(reconciler, "_is_gone", lambda group_id, image: False)
+    patch.setattr(reconciler, "_should_delete_replica", lambda group_id, image: False)
 
 
 @mutant(AREA)
@@ -94,5 +94,5 @@ def name_not_looked_up(patch: Patch) -> None:
 @mutant(AREA, "tests/node/controller/test_sessions.py", "test_silent_node_is_fenced_and_unfenced_when_it_responds")
 def nobody_is_unfenced(patch: Patch) -> None:
     """A node that comes back stays fenced."""
-    observe = Sessions.observe
-    patch.setattr(Sessions, "observe", lambda self, image, now: (observe(self, image, now)[0], []))
+    observe = NodeSessions.observe
+    patch.setattr(NodeSessions, "observe", lambda self, image, now: (observe(self, image, now)[0], []))

@@ -20,13 +20,13 @@ EVICTIONS = "tests/node/tiering/test_eviction_checks.py"
 @mutant(AREA, KEPT, "test_lowering_the_replication_factor_repairs_the_replica_that_stays")
 def kept_copy_not_verified(patch: Patch) -> None:
     """A lower replication factor deletes two good replicas, and keeps a damaged one."""
-    rewrite(patch, Operations, "_move", "if is_final and", "if False and")
+    rewrite(patch, Operations, "_advance_move", "if is_final and", "if False and")
 
 
 @mutant(AREA, KEPT, "test_moving_a_replica_repairs_those_that_stay_first")
 def move_verifies_nothing(patch: Patch) -> None:
     """A drain or a move deletes a good replica while one that stays is damaged."""
-    rewrite(patch, Operations, "_verify_kept", "before <= after", "len(before) <= len(after)")
+    rewrite(patch, Operations, "_verify_kept_replicas", "before <= after", "len(before) <= len(after)")
 
 
 @mutant(AREA, KEPT, "test_drain_and_removal_verify_the_metadata_of_the_nodes_that_stay")
@@ -68,25 +68,25 @@ def failed_scan_passes(patch: Patch) -> None:
 @mutant(AREA, KEPT, "test_damage_that_is_found_after_the_scan_withdraws_its_result")
 def known_damage_ignored(patch: Patch) -> None:
     """A replica stays verified although a read has met damage since."""
-    rewrite(patch, RequestedScans, "_describe", "self._is_damaged(replica)", "False")
+    rewrite(patch, RequestedScans, "_build_verify_response", "self._is_damaged(replica)", "False")
 
 
 @mutant(AREA, KEPT, "test_result_of_one_operation_does_not_serve_the_next")
 def earlier_operation_verifies(patch: Patch) -> None:
     """An operation relies on the verification for an earlier one."""
-    rewrite(patch, kept_copies.KeptCopies, "verify", "operation=operation", "operation=0")
+    rewrite(patch, kept_copies.KeptReplicaVerifier, "verify", "operation=operation", "operation=0")
 
 
 @mutant(AREA, KEPT, "test_result_is_forgotten_while_the_operation_cannot_ask_for_it")
 def old_verification_counts(patch: Patch) -> None:
     """An operation that was held up relies on a verification of any age."""
-    rewrite(patch, RequestedScans, "_renew", " or now - verification.asked_at > FORGET_AFTER_S", "")
+    rewrite(patch, RequestedScans, "_current_verification", " or now - verification.asked_at > FORGET_AFTER_S", "")
 
 
 @mutant(AREA, KEPT, "test_rebuilt_replica_is_verified_again")
 def verification_of_replaced_data_counts(patch: Patch) -> None:
     """A replica stays verified although all its data was replaced."""
-    rewrite(patch, RequestedScans, "_renew", " or verification.generation != replica.generation", "")
+    rewrite(patch, RequestedScans, "_current_verification", " or verification.generation != replica.generation", "")
 
 
 @mutant(AREA, KEPT, "test_scan_waits_until_the_replica_has_applied_what_is_committed")
@@ -98,13 +98,13 @@ def scan_stops_short_of_the_commit(patch: Patch) -> None:
 @mutant(AREA, KEPT, "test_scan_covers_the_entries_that_arrive_while_it_runs")
 def scan_misses_new_entries(patch: Patch) -> None:
     """A long verification leaves out what was written while it ran."""
-    rewrite(patch, ReplicaScan, "read_everything", "self._read_state(), self._read_log()", "self._read_state()")
+    rewrite(patch, ReplicaScan, "verify_everything", "self._verify_state(), self._verify_log()", "self._verify_state()")
 
 
 @mutant(AREA, KEPT, "test_move_waits_while_its_new_replica_cannot_be_read")
 def scan_misses_the_state(patch: Patch) -> None:
     """A verification leaves out the state, which has the messages that queues keep beyond retention."""
-    rewrite(patch, ReplicaScan, "read_everything", "self._read_state(), ", "")
+    rewrite(patch, ReplicaScan, "verify_everything", "self._verify_state(), ", "")
 
 
 @mutant(AREA, KEPT, "test_only_replica_keeps_leading_if_the_host_of_its_second_one_vanishes")
@@ -136,16 +136,16 @@ def cancellation_waits_for_the_new_replica(patch: Patch) -> None:
 )
 def damaged_object_becomes_the_only_copy(patch: Patch) -> None:
     """Records leave the disks after a look at the index of their object alone."""
-    rewrite(patch, Uploader, "_expect_stored", "whole=True", "whole=False")
+    rewrite(patch, Uploader, "_verify_before_eviction", "whole=True", "whole=False")
 
 
 @mutant(AREA, FACTORS, "test_explicit_min_in_sync_replicas_survives_the_way_down_and_back")
 def min_in_sync_forgotten(patch: Patch) -> None:
     """An explicit minimum of in-sync replicas becomes a majority after the factor has gone down and back."""
-    patch.setattr(min_in_sync, "_write_request", lambda settings, _requested: settings)
+    patch.setattr(min_in_sync, "_with_requested_value", lambda settings, _requested: settings)
 
 
 @mutant(AREA, FACTORS, "test_min_in_sync_replicas_that_is_set_at_a_low_factor_replaces_the_remembered_one")
 def replaced_min_in_sync_returns(patch: Patch) -> None:
     """A minimum of in-sync replicas returns although another has been set since."""
-    patch.setattr(topics, "forget_other_request", lambda settings, _requested: settings)
+    patch.setattr(topics, "drop_stale_requested_value", lambda settings, _requested: settings)

@@ -48,7 +48,7 @@ def kafka_error_is_success(patch: Patch) -> None:
 )
 def direct_append_without_authorization(patch: Patch) -> None:
     """A batch that reaches its partition without a Produce call is not authorized."""
-    rewrite(patch, CallDispatcher, "begin_append", "if self.checks_callers:", "if False:")
+    rewrite(patch, CallDispatcher, "begin_append", "if self.has_access_checks:", "if False:")
 
 
 @mutant(
@@ -68,7 +68,9 @@ def direct_append_overtakes(patch: Patch) -> None:
 )
 def fetch_session_omits_records(patch: Patch) -> None:
     """A fetch session leaves out a partition that has records if its offsets have not changed."""
-    rewrite(patch, fetches._Fetch, "_responses", "partition.reported and records is None", "partition.reported")
+    rewrite(
+        patch, fetches._Fetch, "_build_topic_responses", "partition.reported and records is None", "partition.reported"
+    )
 
 
 @front_end_mutant
@@ -127,13 +129,13 @@ def sqs_send_without_waiting(patch: Patch) -> None:
 @front_end_mutant
 def sqs_nack_deletes(patch: Patch) -> None:
     """ChangeMessageVisibility deletes the message."""
-    patch.setattr(receive_and_delete, "_change", receive_and_delete._delete)
+    patch.setattr(receive_and_delete, "_change_entries_visibility", receive_and_delete._delete_entries)
 
 
 @front_end_mutant
 def delete_takes_the_shared_topic(patch: Patch) -> None:
     """One protocol's deletion of a queue removes the messages that other protocols have yet to consume."""
-    patch.setattr(cross_protocol_queues, "keeps_topic", lambda image, topic, protocol: False)
+    patch.setattr(cross_protocol_queues, "must_keep_topic", lambda image, topic, protocol: False)
 
 
 REDACTION = "tests/node/broker/test_redaction.py"
@@ -142,7 +144,7 @@ REDACTION = "tests/node/broker/test_redaction.py"
 @mutant("front ends", REDACTION, "test_whole_name_of_a_group_decides_whether_it_is_hidden")
 def last_word_is_the_group(patch: Patch) -> None:
     """The permission to see a group is checked for the last word of its name."""
-    patch.setattr(queue_full, "_read_name", lambda metadata: metadata["behind"].rpartition(" ")[2])
+    patch.setattr(queue_full, "_group_name_from_metadata", lambda metadata: metadata["behind"].rpartition(" ")[2])
 
 
 @mutant("front ends", REDACTION, "test_name_that_was_cut_between_nodes_is_hidden")
@@ -154,7 +156,7 @@ def cut_name_is_the_group(patch: Patch) -> None:
 @mutant("front ends", REDACTION, "test_reason_that_blocked_amqp_connections_get_names_no_group")
 def blocked_reason_names_the_group(patch: Patch) -> None:
     """Every blocked AMQP connection learns which group is behind."""
-    patch.setattr(publish_batcher, "hide_group", lambda error, is_visible: error)
+    patch.setattr(publish_batcher, "redact_group_name", lambda error, is_visible: error)
 
 
 @mutant(
@@ -192,7 +194,7 @@ def cut_off_node_keeps_its_clients(patch: Patch) -> None:
     async def evict(self: ConnectionTable) -> None:
         pass
 
-    patch.setattr(ConnectionTable, "evict", evict)
+    patch.setattr(ConnectionTable, "close_non_grpc_connections", evict)
 
 
 @mutant("front ends", CUT_OFF, "test_node_whose_partitions_work_without_a_controller_keeps_its_clients")
@@ -206,9 +208,9 @@ def overload_means_cut_off(patch: Patch) -> None:
     """Peers are lost after a fixed time, however late they have been."""
 
     def advance(self: CutOffWatch) -> None:
-        self._horizon = self._clock.tick() - 4 * self._election_timeout_ms
+        self._silence_cutoff = self._clock.tick() - 4 * self._election_timeout_ms
 
-    patch.setattr(CutOffWatch, "_advance_horizon", advance)
+    patch.setattr(CutOffWatch, "_advance_silence_cutoff", advance)
 
 
 @mutant("front ends", CUT_OFF, "test_poll_that_a_silent_node_has_forwarded_takes_no_message")

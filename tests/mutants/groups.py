@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftmq.client._consume.commits import CommitMetadata, Commits, OwnedPartition
+from raftmq.client._consume.commits import CommitMetadata, OffsetCommitter, OwnedPartition
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.retry import OutcomeTracker
@@ -28,7 +28,7 @@ REBALANCING = "tests/client/test_rebalancing.py"
 def zombie_commits_count(patch: Patch) -> None:
     """Whoever commits is not asked whether it is a member that owns the partition."""
     error = ConsumerGroup._commit_error
-    patch.setattr(ConsumerGroup, "expect_committer", lambda self, member_id: None)
+    patch.setattr(ConsumerGroup, "check_may_commit", lambda self, member_id: None)
     patch.setattr(ConsumerGroup, "_commit_error", lambda self, member_id, *what: error(self, "", *what))
 
 
@@ -52,7 +52,7 @@ def partition_not_waited_for(patch: Patch) -> None:
         self.owners = kept
         self._views = {}
 
-    patch.setattr(ConsumerGroup, "_settle", settle)
+    patch.setattr(ConsumerGroup, "_reconcile_ownership", settle)
 
 
 @mutant(AREA)
@@ -89,9 +89,11 @@ def commit_surely_failed(patch: Patch) -> None:
 )
 def groups_never_trimmed(patch: Patch) -> None:
     """A topic without limits keeps everything, the log of consumer groups too."""
-    propose = LogMaintenance._propose
+    propose = LogMaintenance._propose_trim
     patch.setattr(
-        LogMaintenance, "_propose", lambda self, hosted, retention, *now: propose(self, hosted, retention or None, *now)
+        LogMaintenance,
+        "_propose_trim",
+        lambda self, hosted, retention, *now: propose(self, hosted, retention or None, *now),
     )
 
 
@@ -99,10 +101,10 @@ def groups_never_trimmed(patch: Patch) -> None:
 def start_uncommitted(patch: Patch) -> None:
     """A group's start offset is not committed, so each new owner looks it up again until a record is processed."""
 
-    @instead(patch, Commits, "commit")
+    @instead(patch, OffsetCommitter, "commit")
     async def committing(
         commit: Any,
-        self: Commits,
+        self: OffsetCommitter,
         offsets: Mapping[Partition, int],
         metadata: CommitMetadata = "",
         *,

@@ -20,7 +20,7 @@ def leaders_of_deleted_topics_stay(patch: Patch) -> None:
 @leak_mutant
 def producers_of_groups_stay(patch: Patch) -> None:
     """A group coordinator keeps a row for every producer that has ever committed an offset in a transaction."""
-    patch.setattr(GroupsMachine, "_forget_producers", lambda machine, log_tick: None)
+    patch.setattr(GroupsMachine, "_forget_expired_producers", lambda machine, log_tick: None)
 
 
 @leak_mutant

@@ -11,7 +11,7 @@ from raftmq.core.metadata import events
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable
-from raftmq.core.partition.named_batch import NamedBatch
+from raftmq.core.partition.named_batch import DeduplicationEntry
 from raftmq.core.partition.producer_state import (
     APPEND,
     Duplicate,
@@ -83,7 +83,7 @@ def older_epoch_accepted(patch: Patch) -> None:
 )
 def no_overlay(patch: Patch) -> None:
     """The leader forgets what it has appended and not yet committed."""
-    patch.setattr(ProducerOverlay, "note", lambda self, batch, placement: None)
+    patch.setattr(ProducerOverlay, "note_proposed_batch", lambda self, batch, placement: None)
 
 
 @mutant(
@@ -139,8 +139,8 @@ def log_start_falls(patch: Patch) -> None:
 def forget_message_ids(patch: Patch) -> None:
     """Message ids are ignored, both in the deduplication table and among the batches in flight."""
 
-    def remember(self: MessageIdTable, batch: SentBatch, placement: LogPosition) -> NamedBatch:
-        remembered = self._batches[batch.message_id] = NamedBatch.of(self.total, batch, placement)
+    def remember(self: MessageIdTable, batch: SentBatch, placement: LogPosition) -> DeduplicationEntry:
+        remembered = self._batches[batch.message_id] = DeduplicationEntry.of(self.total, batch, placement)
         self.total += 1
         return remembered
 
@@ -153,7 +153,7 @@ def forget_message_ids(patch: Patch) -> None:
 def ids_given_again(patch: Patch) -> None:
     """The numbers of the newest topic are free again when it is deleted."""
 
-    @instead(patch, MetadataImage, "_delete")
+    @instead(patch, MetadataImage, "_delete_topic")
     def deleting(delete: Any, self: MetadataImage, topic_id: int) -> MetadataImage:
         image = delete(self, topic_id)
         if topic_id != self.next_topic_id - 1:

@@ -25,7 +25,7 @@ def mirror_ignores_bindings(patch: Patch) -> None:
 def mirror_drops_delays(patch: Patch) -> None:
     """A copied record loses its delivery time, so the standby delivers a scheduled message at once."""
 
-    @instead(patch, raftmq_source, "_encode")
+    @instead(patch, raftmq_source, "_encode_source_record")
     def encode(original, topic, record, append_time_ms):
         record.ClearField("deliver_at_ms")
         return original(topic, record, append_time_ms)

@@ -17,8 +17,8 @@ from raftmq.node.replica.io_rounds import RoundOutput
 from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.replication import ReadBack
-from raftmq.node.storage.sync_checkpoint import Marker
+from raftmq.node.replica.replication import ReadBackBuffers
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointFile
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.mutants.table import Patch, instead, mutant
 
@@ -36,7 +36,7 @@ def acknowledge_on_append(patch: Patch) -> None:
     def progressing(progressed: Any, self: PartitionLeader, now: Any) -> None:
         if self.is_current:
             for acks in (Acks.QUORUM, Acks.ALL):
-                self._end(acks, self.group.node.persisted_index, now)
+                self._complete_pending_acks(acks, self.group.node.persisted_index, now)
         progressed(self, now)
 
 
@@ -48,7 +48,7 @@ def answers_leave_with_the_round(patch: Patch) -> None:
     def making(make: Any, self: ReplicaManager) -> Any:
         made, reads = make(self)
         if made is not None:
-            self._respond(made.after, {mark.group: mark.generation for mark in made.marks})
+            self._send_after_sync(made.after, {mark.group: mark.generation for mark in made.marks})
             made.after.clear()
         return made, reads
 
@@ -92,7 +92,7 @@ def no_sync(patch: Patch) -> None:
     """The storage thread reports what it has written, and not synced."""
 
     def write_only(self: Driver, rounds: Any) -> None:
-        self._write([op for each in rounds for op in each.ops])
+        self._write_retrying_stalls([op for each in rounds for op in each.ops])
 
     patch.setattr(Driver, "_write_and_sync", write_only)
 
@@ -115,14 +115,14 @@ def marker_before_the_sync(patch: Patch) -> None:
 )
 def marker_not_settled(patch: Patch) -> None:
     """The sync checkpoint is written, and never made durable."""
-    patch.setattr(Marker, "settle", lambda self: None)
+    patch.setattr(SyncCheckpointFile, "settle", lambda self: None)
 
 
 @mutant(AREA)
 def applied_index_without_its_effects(patch: Patch) -> None:
     """How far a partition is applied is written down, what it knows of its producers is not."""
 
-    @instead(patch, PartitionMachine, "take_rows")
+    @instead(patch, PartitionMachine, "take_changed_rows")
     def taking(take: Any, self: PartitionMachine) -> Any:
         return [row for row in take(self) if row[0] is not StateKind.PRODUCER]
 
@@ -131,7 +131,7 @@ def applied_index_without_its_effects(patch: Patch) -> None:
 def effects_without_the_applied_index(patch: Patch) -> None:
     """What a partition knows of its producers is written down, how far it is applied only the first time."""
 
-    @instead(patch, PartitionMachine, "take_rows")
+    @instead(patch, PartitionMachine, "take_changed_rows")
     def taking(take: Any, self: PartitionMachine) -> Any:
         first = not self._taken_index
         return [row for row in take(self) if first or row[0] is not StateKind.APPLIED]
@@ -141,7 +141,7 @@ def effects_without_the_applied_index(patch: Patch) -> None:
 def effects_ahead_of_the_log(patch: Patch) -> None:
     """Derived state is written a round before the entries that it comes from."""
 
-    @instead(patch, Replica, "_put_rows")
+    @instead(patch, Replica, "_queue_state_writes")
     def putting(take: Any, self: Replica, outbox: RoundOutput) -> None:
         at = len(outbox.round.ops)
         take(self, outbox)
@@ -164,7 +164,7 @@ def tail_forgets_too_early(patch: Patch) -> None:
 )
 def read_back_survives_a_truncation(patch: Patch) -> None:
     """What was read from disk before a truncation is used after it."""
-    patch.setattr(ReadBack, "on_log_truncated", lambda self: None)
+    patch.setattr(ReadBackBuffers, "on_log_truncated", lambda self: None)
 
 
 @mutant(AREA)

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any
 
 from raftmq.client._queue import acknowledgements
-from raftmq.client._queue.key_ordering import KeyRun
+from raftmq.client._queue.key_ordering import SameKeySequence
 from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
@@ -17,7 +17,7 @@ from raftmq.common import grpc_status as status
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.message_deduplication import MessageIdOverlay, MessageIdTable
 from raftmq.core.partition.queues import command_handlers, state_codec
-from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
+from raftmq.core.partition.queues.commands import DONE, CancelScheduled, Redrive, Status
 from raftmq.core.partition.queues.dead_letters import DeadLetterStore
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Lease, Leases
@@ -26,7 +26,7 @@ from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.node.broker.queues import dead_letters, worker_stream
 from raftmq.node.broker.queues.admin import QueueAdminMethods
-from raftmq.node.broker.queues.dead_letters import DeadLetters
+from raftmq.node.broker.queues.dead_letters import DeadLetterCopier
 from raftmq.node.partition.leader.depth_limits import Depth, Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader, SettledBatches
 from raftmq.node.queues import group_calls, peek
@@ -94,7 +94,7 @@ def secret_not_compared(patch: Patch) -> None:
 def acked_redelivered_after_restore(patch: Patch) -> None:
     """What was acknowledged of a page of records is not written down."""
 
-    @instead(patch, state_codec, "_encode_open")
+    @instead(patch, state_codec, "_encode_unfinished_bitmap")
     def encoding(encode: Any, group: QueueGroup, page: int) -> bytes | None:
         everything = OffsetSet()
         everything.add_range(group.start, group.frontier)
@@ -108,7 +108,7 @@ def acked_redelivered_after_restore(patch: Patch) -> None:
 @mutant(AREA, ORDER, "test_key_ordering_blocks_only_later_records_of_the_same_key")
 def key_order_ignored(patch: Patch) -> None:
     """A key's next record is delivered while the previous one is in flight."""
-    patch.setattr(QueueGroup, "_key", lambda self, offset: 0)
+    patch.setattr(QueueGroup, "_ordering_key_hash", lambda self, offset: 0)
 
 
 @mutant(AREA, ORDER, "test_retries_back_off_and_end_in_a_dead_letter")
@@ -119,7 +119,7 @@ def retry_not_counted(patch: Patch) -> None:
         group.requeue(offset, _[-1])
         return Status.OK
 
-    patch.setattr(command_handlers, "_fail", failing)
+    patch.setattr(command_handlers, "_handle_failed_delivery", failing)
 
 
 @mutant(AREA, KEEPING, "test_dead_letters_survive_a_restart")
@@ -137,7 +137,7 @@ def trim_takes_leased_records(patch: Patch) -> None:
 @mutant(AREA, KEEPING, "test_retention_keeps_delayed_messages_and_records_that_the_queue_has_not_loaded_from_the_log")
 def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
     """A trim takes what a group has not been told of, whenever that is to be delivered."""
-    patch.setattr(Queues, "known_below", lambda self: Offset(1 << 62))
+    patch.setattr(Queues, "enqueued_below_offset", lambda self: Offset(1 << 62))
 
 
 @mutant(AREA, KEEPING, "test_expired_dead_letter_is_delivered_again_when_redriven")
@@ -150,7 +150,7 @@ def redriven_too_late(patch: Patch) -> None:
         answer = redrive(group, op, now)
         for offset in answer.offsets:
             if 0 < expires[offset] <= now.wall_ms:
-                group.close_idle(offset, QueueCounter.EXPIRED, now)
+                group.discard_idle(offset, QueueCounter.EXPIRED, now)
         return answer
 
 
@@ -159,9 +159,9 @@ def retries_cancelled(patch: Patch) -> None:
     """What has failed, and waits for its back-off, can be cancelled as if it had never been delivered."""
 
     @instead(patch, command_handlers, "cancel")
-    def cancelling(cancel: Any, group: QueueGroup, op: Cancel, now: Now) -> Any:
+    def cancelling(cancel: Any, group: QueueGroup, op: CancelScheduled, now: Now) -> Any:
         if op.offset < group.frontier and op.offset in group.delayed:
-            group.close_idle(op.offset, QueueCounter.CANCELLED, now)
+            group.discard_idle(op.offset, QueueCounter.CANCELLED, now)
             return DONE
         return cancel(group, op, now)
 
@@ -236,7 +236,7 @@ def delivered_at_another_offset(patch: Patch) -> None:
 def published_without_its_verdicts(patch: Patch) -> None:
     """A result is published, and the verdicts of its entry are left out."""
 
-    @instead(patch, SettledBatches, "draft")
+    @instead(patch, SettledBatches, "build_proposal")
     def drafting(draft: Any, self: SettledBatches, batch: Any, stamp: Any, settles: Any) -> Any:
         draft(self, batch, stamp, settles)
         return draft(self, batch, stamp, ())
@@ -310,8 +310,8 @@ def doubtful_call_told_refused(patch: Patch) -> None:
 def letters_taken_for_sent(patch: Patch) -> None:
     """A dead letter counts as copied whatever became of its copy."""
 
-    @instead(patch, DeadLetters, "_send")
-    async def sending(send: Any, self: DeadLetters, *letter: Any) -> None:
+    @instead(patch, DeadLetterCopier, "_send")
+    async def sending(send: Any, self: DeadLetterCopier, *letter: Any) -> None:
         await send(self, *letter)
 
 
@@ -320,7 +320,7 @@ def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
     attempts = count()
 
-    @instead(patch, dead_letters, "_letter")
+    @instead(patch, dead_letters, "_to_dead_letter")
     def making(make: Any, *parked: Any) -> Any:
         letter = make(*parked)
         return replace(letter, message_id=f"{letter.message_id}-{next(attempts)}")
@@ -329,10 +329,10 @@ def letters_sent_under_new_ids(patch: Patch) -> None:
 @mutant(AREA, ON_TIME, "test_dead_letters_stay_in_the_source_queue_until_their_exchange_exists_then_are_routed")
 def letters_tried_once(patch: Patch) -> None:
     """A leader copies each dead letter once, and never looks back."""
-    tried: dict[tuple[DeadLetters, int, int], OffsetSet] = {}
+    tried: dict[tuple[DeadLetterCopier, int, int], OffsetSet] = {}
 
-    @instead(patch, DeadLetters, "copy")
-    async def copying(copy: Any, self: DeadLetters, partition: int, queue: int, _stuck: OffsetSet) -> Any:
+    @instead(patch, DeadLetterCopier, "copy")
+    async def copying(copy: Any, self: DeadLetterCopier, partition: int, queue: int, _stuck: OffsetSet) -> Any:
         return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
@@ -368,7 +368,7 @@ def expired_too_young(patch: Patch) -> None:
     async def all_of_them(self: HeldReader, _first: int, _end: int, _wall_ms: int) -> int:
         return self._replica.machine.last_stable_offset
 
-    patch.setattr(HeldReader, "first_since", all_of_them)
+    patch.setattr(HeldReader, "first_offset_since", all_of_them)
 
 
 @mutant(AREA, TIMING, "test_the_ttl_of_a_delayed_message_runs_from_its_due_time")
@@ -386,7 +386,7 @@ def group_delay_ignored(patch: Patch) -> None:
 @mutant(AREA, ON_TIME, "test_drop_oldest_keeps_the_newest_ready_messages")
 def granted_beyond_the_limit(patch: Patch) -> None:
     """A grant does not wait until what is too much has gone."""
-    patch.setattr(Sweeper, "before_grant", lambda self, state, call: None)
+    patch.setattr(Sweeper, "drop_excess_before_grant", lambda self, state, call: None)
 
 
 @mutant(AREA, ON_TIME, "test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_undelivered")
@@ -412,7 +412,7 @@ def unseen_delivery_counted(patch: Patch) -> None:
 @mutant(AREA, TURNS, "test_high_priority_message_overtakes_a_long_backlog")
 def granted_before_priorities_are_read(patch: Patch) -> None:
     """What is ready is granted, whatever has come since."""
-    patch.setattr(Sweeper, "urgent_below", lambda self, state: 0)
+    patch.setattr(Sweeper, "must_read_until", lambda self, state: 0)
 
 
 @mutant(AREA, TURNS, "test_single_active_worker_stays_active_after_a_leader_change")
@@ -428,7 +428,9 @@ def active_worker_forgotten(patch: Patch) -> None:
 def own_lease_not_found(patch: Patch) -> None:
     """A message that has got a deadline of its own is looked for in the lease that granted it."""
     patch.setattr(
-        Leases, "find_holder", lambda self, number, secret, _, tick: (number, self.find_live(number, secret, tick))
+        Leases,
+        "find_lease_of_record",
+        lambda self, number, secret, _, tick: (number, self.find_live(number, secret, tick)),
     )
 
 
@@ -438,7 +440,7 @@ def own_lease_only_grows(patch: Patch) -> None:
 
     @instead(patch, command_handlers, "change_lease_deadline")
     def retiming(retime: Any, group: QueueGroup, op: Any, now: Now) -> Any:
-        lease = group.leases.find_holder(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
+        lease = group.leases.find_lease_of_record(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
         return retime(group, replace(op, lease_ms=max(op.lease_ms, lease.deadline - now.log_tick if lease else 0)), now)
 
 
@@ -458,7 +460,7 @@ def late_ack_of_what_another_has(patch: Patch) -> None:
     @instead(patch, command_handlers, "_ack_late")
     def acknowledging(ack_late: Any, group: QueueGroup, op: Any, offset: int, key: bytes, now: Now) -> Any:
         for number, lease in group.leases:
-            if offset in lease.open_offsets() and not lease.producer_id:
+            if offset in lease.in_flight_offsets() and not lease.producer_id:
                 return command_handlers._settle_one(group, lease, replace(op, lease=number), offset, key, now)
         return ack_late(group, op, offset, key, now)
 
@@ -466,14 +468,14 @@ def late_ack_of_what_another_has(patch: Patch) -> None:
 @mutant(AREA, OWN, "test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_leased_again")
 def late_ack_overtakes(patch: Patch) -> None:
     """A late acknowledgement counts though an earlier message of its key is to come again."""
-    patch.setattr(command_handlers, "_would_overtake", lambda *_: False)
+    patch.setattr(command_handlers, "_would_break_key_order", lambda *_: False)
 
 
 @mutant(AREA, OWN, "test_first_delivery_time_survives_redelivery_and_failover")
 def first_delivery_forgotten(patch: Patch) -> None:
     """The delivery before is taken for the first."""
 
-    @instead(patch, QueueGroup, "count_delivery")
+    @instead(patch, QueueGroup, "count_unacked_delivery")
     def counting(count_delivery: Any, self: QueueGroup, offset: int, lease: Lease) -> None:
         count_delivery(self, offset, lease)
         self.records.set(self.records.first_delivered, offset, lease.granted_ms)
@@ -487,20 +489,20 @@ def key_run_goes_on_after_failure(patch: Patch) -> None:
         run = self._key_run
         self._key_run = None
         if run is not None:
-            run.release_next()
+            run.deliver_next()
 
-    patch.setattr(QueueMessage, "_leave_key", leaving)
+    patch.setattr(QueueMessage, "_requeue_key_followers", leaving)
 
 
 @mutant(AREA, RUNS, "test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_batch")
 def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     """A worker acknowledges a message of a key before it knows that the one before is done."""
 
-    @instead(patch, KeyRun, "acknowledge")
-    def acknowledging(acknowledge: Any, self: KeyRun, message: QueueMessage, answer: Any) -> None:
+    @instead(patch, SameKeySequence, "acknowledge")
+    def acknowledging(acknowledge: Any, self: SameKeySequence, message: QueueMessage, answer: Any) -> None:
         message._key_run = None
         self._worker._settler(message.partition).ack_together([(message.token, answer)])
-        self.release_next()
+        self.deliver_next()
 
 
 @mutant(AREA, IDS, "test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_record")
@@ -608,7 +610,7 @@ def late_ack_of_undelivered_record(patch: Patch) -> None:
 @mutant(AREA, STALE, "test_lease_token_is_valid_only_for_its_own_queue_group")
 def late_ack_of_another_group(patch: Patch) -> None:
     """A token of a deleted topic, or of another group, counts as a late acknowledgement."""
-    patch.setattr(LeaseScope, "without_foreign", lambda self, leases, state: leases)
+    patch.setattr(LeaseScope, "invalidate_foreign_leases", lambda self, leases, state: leases)
 
 
 @mutant(AREA, STALE, "test_queue_requests_with_a_deleted_topics_id_change_nothing")

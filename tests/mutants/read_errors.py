@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from raftmq.node.backup.bucket import expiry
-from raftmq.node.backup.bucket.expiry import Expiry
+from raftmq.node.backup.bucket.expiry import ChainExpiry
 from raftmq.node.replica import recovery
-from raftmq.node.replica.repair.copies import Copies
+from raftmq.node.replica.repair.copies import EntryCopyExchange
 from raftmq.node.storage import data_directory, startup_verification
 from raftmq.node.storage.parity import codec
 from raftmq.node.storage.parity import files as parity_files
@@ -15,7 +15,7 @@ from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.partial_bytes import PartialBytes
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.sync_checkpoint import MarkerLost
-from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.ownership import BucketOwnership
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "read errors"
@@ -55,19 +55,21 @@ def short_read_taken_for_the_end(patch: Patch) -> None:
 @mutant(AREA, PARITY, "test_parity_that_an_earlier_release_computed_from_unreadable_pages_erases_nothing")
 def parity_of_zeros_trusted(patch: Patch) -> None:
     """Parity that an earlier release computed from zeros erases an intact file."""
-    patch.setattr(codec, "would_erase", lambda stripe, parity: False)
+    patch.setattr(codec, "would_zero_a_page", lambda stripe, parity: False)
 
 
 @mutant(AREA, PARITY, "test_database_stays_closed_while_a_damaged_write_ahead_log_cannot_be_repaired")
 def unverified_log_replayed(patch: Patch) -> None:
     """RocksDB replays and discards a damaged write-ahead log while its parity cannot be read."""
-    rewrite(patch, ParityFiles, "prepare_open", "suppress(FileNotFoundError, NotADirectoryError)", "suppress(OSError)")
+    rewrite(
+        patch, ParityFiles, "repair_before_open", "suppress(FileNotFoundError, NotADirectoryError)", "suppress(OSError)"
+    )
 
 
 @mutant(AREA, PARITY, "test_current_is_not_pointed_at_an_unfinished_manifest_while_its_own_is_absent")
 def current_pointed_at_any_manifest(patch: Patch) -> None:
     """CURRENT is pointed at the only manifest that is listed, although that may never have been in use."""
-    rewrite(patch, ParityFiles, "_corrected_pointer", "(may_name_another and", "(False and")
+    rewrite(patch, ParityFiles, "_corrected_current_file", "(may_name_another and", "(False and")
 
 
 @mutant(AREA, *START)
@@ -80,7 +82,7 @@ def unreadable_directory_taken_for_empty(patch: Patch) -> None:
 def unreadable_checkpoint_taken_for_lost(patch: Patch) -> None:
     """A sync checkpoint that cannot be read now is overwritten, and all replicas lose their votes."""
 
-    @instead(patch, startup_verification, "read_marker")
+    @instead(patch, startup_verification, "read_sync_checkpoint")
     def read_marker(original, path):
         try:
             return original(path)
@@ -109,20 +111,20 @@ def absent_file_split(patch: Patch) -> None:
 @mutant(AREA, REPAIRS, "test_records_that_the_disk_refuses_to_read_cannot_be_given_up_and_return_with_the_disk")
 def own_unreadable_records_taken_for_lost(patch: Patch) -> None:
     """Records count as lost at their first read error."""
-    rewrite(patch, Copies, "complete", "remains.content.whole is None", "False")
+    rewrite(patch, EntryCopyExchange, "fetch_missing_entries", "remains.content.whole is None", "False")
 
 
 @mutant(AREA, REPAIRS, "test_record_is_not_reported_lost_while_the_disk_with_its_only_good_copy_refuses_reads")
 def unreadable_copy_denied(patch: Patch) -> None:
     """A replica whose disk refuses reads responds that it has no copy."""
-    rewrite(patch, Copies, "_serve", "if part.is_unreadable and", "if False and")
+    rewrite(patch, EntryCopyExchange, "_serve_entries_to_peer", "if part.is_unreadable and", "if False and")
 
 
 @mutant(AREA, REPAIRS, "test_recovery_plan_lists_data_that_was_set_aside_even_if_it_cannot_be_read_now")
 def recovery_plan_hides_unreadable_copies(patch: Patch) -> None:
     """The plan of a recovery omits data that was set aside, because it cannot be read now."""
 
-    @instead(patch, recovery, "known_end")
+    @instead(patch, recovery, "committed_end_offset")
     def known_end(original, *arguments):
         return original(*arguments) or 0
 
@@ -136,7 +138,7 @@ def chain_expired_by_one_listing(patch: Patch) -> None:
 @mutant(AREA, *EXPIRY)
 def chain_of_unknown_key_expired(patch: Patch) -> None:
     """Another key's chain is deleted because its manifest was missing for a moment."""
-    rewrite(patch, Expiry, "_may_have_other_key", "isinstance(error.__cause__, ObjectMissing)", "False")
+    rewrite(patch, ChainExpiry, "_may_have_other_key", "isinstance(error.__cause__, ObjectMissing)", "False")
 
 
 @mutant(
@@ -146,4 +148,4 @@ def chain_of_unknown_key_expired(patch: Patch) -> None:
 )
 def conflict_forgotten_by_one_listing(patch: Patch) -> None:
     """Deletion resumes because one listing omits the conflict marker."""
-    rewrite(patch, Ownership, "_check", "elif self.has_conflict and", "elif False and")
+    rewrite(patch, BucketOwnership, "_claim_and_detect_conflict", "elif self.has_conflict and", "elif False and")

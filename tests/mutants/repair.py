@@ -8,7 +8,7 @@ from raftmq.node.partition import lost_markers
 from raftmq.node.replica import replica
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener
 from raftmq.node.replica.repair import file_repair
-from raftmq.node.replica.repair.copies import Copies
+from raftmq.node.replica.repair.copies import EntryCopyExchange
 from raftmq.node.replica.repair.file_repair import FileRepair
 from raftmq.node.replica.repair.rebuilder import ReplicaRebuilder
 from raftmq.node.replica.repair.repairer import Repairer
@@ -19,9 +19,9 @@ from raftmq.node.storage.parity import log_records
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.segments import salvage
 from raftmq.node.storage.segments.catalog import Catalog, Segment
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.rewriter import Rewriter
-from raftmq.node.storage.segments.salvage import Remains
+from raftmq.node.storage.segments.salvage import SalvagedSegment
 from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog
 from tests.mutants.table import Patch, mutant, rewrite
 
@@ -99,25 +99,25 @@ def records_given_up_while_a_replica_is_down(patch: Patch) -> None:
 @mutant(AREA, REPAIRS, "test_accepting_data_loss_skips_only_the_lost_records_within_the_given_offset_range")
 def records_given_up_unasked(patch: Patch) -> None:
     """Lost records are replaced although no operator has named them."""
-    rewrite(patch, FileRepair, "_without_copies", "(run, give_up)", "(run, run.readable)")
+    rewrite(patch, FileRepair, "_handle_file_without_copies", "(run, give_up)", "(run, run.readable)")
 
 
 @mutant(AREA, REPAIRS, "test_lagging_follower_catches_up_by_snapshot_after_an_operator_accepts_a_lost_record")
 def placeholder_applied(patch: Patch) -> None:
     """A follower is sent a placeholder as if it were the entry, and its state diverges."""
-    rewrite(patch, Replication, "_from_disk", "entry.is_placeholder", "False")
+    rewrite(patch, Replication, "_entries_from_disk", "entry.is_placeholder", "False")
 
 
 @mutant(AREA, FILES, "test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log")
 def copy_accepted_without_proof(patch: Patch) -> None:
     """A damaged entry is replaced by one of another term that merely continues the same log."""
-    patch.setattr(Remains, "_has_traces", lambda self, entry: True)
+    patch.setattr(SalvagedSegment, "_has_traces_in_file", lambda self, entry: True)
 
 
 @mutant(AREA, FILES, "test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries")
 def foreign_file_salvaged(patch: Patch) -> None:
     """Entries are taken from a file whose index is unreadable, without proof that they belong to this log."""
-    patch.setattr(salvage.Remains, "_forget", lambda self, indexes: None)
+    patch.setattr(salvage.SalvagedSegment, "_forget", lambda self, indexes: None)
 
 
 @mutant(AREA, FILES, "test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_recovered")
@@ -129,13 +129,13 @@ def damaged_file_removed_too_early(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry")
 def repaired_file_removed_as_garbage(patch: Patch) -> None:
     """The files of a repair are removed as garbage just before they are listed."""
-    rewrite(patch, Mover, "remove_garbage", "not is_rewriting", "True")
+    rewrite(patch, TailMover, "remove_garbage", "not is_rewriting", "True")
 
 
 @mutant(AREA, FILES, "test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime")
 def repair_forgets_newer_entries(patch: Patch) -> None:
     """A repair replaces a file that has got more entries meanwhile."""
-    rewrite(patch, Rewriter, "_list", " != old:", " is None:")
+    rewrite(patch, Rewriter, "_replace_in_catalog", " != old:", " is None:")
 
 
 @mutant(AREA, FILES, "test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty")
@@ -193,13 +193,13 @@ def bit_corrected_without_proof(patch: Patch) -> None:
 @mutant(AREA, PARITY_FILES, "test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption")
 def parity_computed_from_damage(patch: Patch) -> None:
     """The parity of a growing file is computed again from pages that are known to be damaged."""
-    rewrite(patch, ParityFiles, "_stripe", "if lost_pages or len(stripe)", "if len(stripe)")
+    rewrite(patch, ParityFiles, "_repair_stripe", "if lost_pages or len(stripe)", "if len(stripe)")
 
 
 @mutant(AREA, PARITY_FILES, "test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name")
 def parity_of_an_earlier_file_used(patch: Patch) -> None:
     """The parity of a removed file survives an open, and overwrites a new file of the same name."""
-    rewrite(patch, ParityFiles, "prepare_open", "if self._remove_unused():", "if False:")
+    rewrite(patch, ParityFiles, "repair_before_open", "if self._remove_unused():", "if False:")
 
 
 @mutant(AREA, RESTORES, "test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges")
@@ -227,4 +227,4 @@ def lost_abort_marker_not_recreated(patch: Patch) -> None:
 @mutant(AREA, RESTORES, "test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_peer")
 def replicas_disagree_on_a_lost_term(patch: Patch) -> None:
     """A replica guesses the term of a lost entry that another one knows, and never accepts that one's entries again."""
-    rewrite(patch, Copies, "_from_node", "search.terms.update(response.terms)", "pass")
+    rewrite(patch, EntryCopyExchange, "_fetch_from_node", "search.terms.update(response.terms)", "pass")

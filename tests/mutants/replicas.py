@@ -59,7 +59,7 @@ def least_watermark_ignored(patch: Patch) -> None:
 def trim_what_is_kept_for_ever(patch: Patch) -> None:
     """Topics that keep everything are trimmed to 300 bytes."""
 
-    @instead(patch, LogMaintenance, "_propose")
+    @instead(patch, LogMaintenance, "_propose_trim")
     def proposing(
         propose: Any, self: LogMaintenance, hosted: Any, retention: Retention | None, now: Tick, wall_ms: int
     ) -> bool:
@@ -143,7 +143,7 @@ def duplicate_told_a_new_offset(patch: Patch) -> None:
     @instead(patch, PartitionLeader, "_await_original")
     def waiting(wait: Any, self: PartitionLeader, duplicate: Any, append: PendingAppend, now: Any) -> None:
         wait(self, duplicate, append, now)
-        for heap in self.pending_acks._heaps.values():
+        for heap in self.pending_acks._heaps_by_acks.values():
             for _, _, pending in heap:
                 if pending.done is append.done:
                     pending.base_offset = self.group.end_offset
@@ -159,7 +159,7 @@ def duplicate_answered_at_once(patch: Patch) -> None:
         pending = self._pending_ack(append, original.log_index, original.base_offset, now, original.wall_ms)
         pending.term = original.term
         pending.duplicate = True
-        pending.end(self._ack(pending, now))
+        pending.end(self._build_ack(pending, now))
 
     patch.setattr(PartitionLeader, "_await_original", waiting)
 
@@ -168,7 +168,7 @@ def duplicate_answered_at_once(patch: Patch) -> None:
 def receipt_names_everybody(patch: Patch) -> None:
     """A receipt lists all replicas, whether they hold the record or not."""
 
-    @instead(patch, PartitionLeader, "_ack")
+    @instead(patch, PartitionLeader, "_build_ack")
     def acknowledging(acknowledge: Any, self: PartitionLeader, wait: PendingAck, now: Any, beside: Any = None) -> Any:
         ack = acknowledge(self, wait, now, beside)
         return replace(ack, replicas=tuple(member.node for member in self.group.voters()))
@@ -205,7 +205,7 @@ def quorum_means_leader(patch: Patch) -> None:
 
     @instead(patch, PartitionLeader, "note_progress")
     def progressing(progressed: Any, self: PartitionLeader, now: Any) -> None:
-        self._end(Acks.QUORUM, self.group.node.persisted_index, now)
+        self._complete_pending_acks(Acks.QUORUM, self.group.node.persisted_index, now)
         progressed(self, now)
 
 
@@ -228,7 +228,7 @@ def deposed_leader_denies_an_offset(patch: Patch) -> None:
 @mutant(AREA, IN_SYNC, "test_probation_never_costs_an_admission_or_a_required_copy")
 def probation_ignores_min_in_sync(patch: Patch) -> None:
     """A replica on probation is left out although the partition needs it."""
-    patch.setattr(InSyncSet, "_can_spare", lambda self, caught_up: True)
+    patch.setattr(InSyncSet, "_can_spare_probation_voters", lambda self, caught_up: True)
 
 
 @mutant(AREA, PROBATION, "test_flapping_follower_stalls_writes_only_twice_and_returns_when_it_is_steady")

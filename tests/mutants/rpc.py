@@ -33,22 +33,22 @@ def no_connection_credit(patch: Patch) -> None:
 def credit_for_whole_frames_only(patch: Patch) -> None:
     """A receiver gives no credit until a frame is complete, so a slow link looks dead."""
 
-    @instead(patch, Call, "_give_credit")
+    @instead(patch, Call, "_send_window_update")
     def give_credit(original: Any, self: Call) -> None:
-        if not self.connection._data_left:
+        if not self.connection._data_frame_bytes_left:
             original(self)
 
 
 @mutant(AREA, SLOW_LINKS, "test_peer_server_acks_keepalives_and_periodically_acks_a_partly_received_message")
 def no_progress_acks(patch: Patch) -> None:
     """A stream acknowledges only keepalives, which wait behind the data on a slow link."""
-    patch.setattr(server._Stream, "count_received", Call.count_received)
+    patch.setattr(server._InboundRaftStream, "count_received", Call.count_received)
 
 
 @mutant(AREA, SLOW_LINKS, "test_slow_large_request_does_not_time_out_while_bytes_arrive")
 def slow_request_times_out(patch: Patch) -> None:
     """A forwarded request is refused after a fixed time, although its bytes are still arriving."""
-    patch.setattr(InboundCall, "_check_arrival", lambda self, _received: self.on_silence())
+    patch.setattr(InboundCall, "_check_arrival_timeout", lambda self, _received: self.on_silence())
 
 
 @mutant(AREA, PROGRESS, "test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered")

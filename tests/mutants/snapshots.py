@@ -23,8 +23,8 @@ TESTS = "tests/node/replica/test_snapshots.py"
 @mutant(AREA, TESTS, "test_snapshot_preserves_idempotent_producer_state")
 def producers_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot does not say which batches producers have sent: they are stored again when they come again."""
-    rows = Replica.open_state
-    patch.setattr(Replica, "open_state", lambda self: (row for row in rows(self) if row[0] != StateKind.PRODUCER))
+    rows = Replica.open_state_rows
+    patch.setattr(Replica, "open_state_rows", lambda self: (row for row in rows(self) if row[0] != StateKind.PRODUCER))
 
 
 @mutant(

@@ -11,7 +11,7 @@ from raftmq.node.storage.segments import appender, store, writable_logs
 from raftmq.node.storage.segments.appender import Appender
 from raftmq.node.storage.segments.direct_writes import DirectWriter
 from raftmq.node.storage.segments.logs import SegmentedLogs
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.store import SegmentedStore
 from tests.mutants.table import Patch, mutant, rewrite
 
@@ -48,7 +48,11 @@ def tail_deleted_before_it_is_listed(patch: Patch) -> None:
     """Entries are deleted from the tail in one write, and listed in the catalog in the next."""
     batch = "[put_row(generation, segment), tail_trim(generation, segments, begin, end)]"
     rewrite(
-        patch, Mover, "_list", f"self._database.write({batch})", f"[self._database.write([op]) for op in {batch}[::-1]]"
+        patch,
+        TailMover,
+        "_commit_move_to_catalog",
+        f"self._database.write({batch})",
+        f"[self._database.write([op]) for op in {batch}[::-1]]",
     )
 
 
@@ -67,7 +71,7 @@ def segment_names_reused(patch: Patch) -> None:
 @mutant(AREA, CRASHES, FAULTS)
 def segment_removed_before_it_is_unlisted(patch: Patch) -> None:
     """A segment file is removed before the write that took it out of the catalog is durable."""
-    rewrite(patch, Mover, "remove_garbage", "self._database.sync_log()", "pass")
+    rewrite(patch, TailMover, "remove_garbage", "self._database.sync_log()", "pass")
 
 
 @mutant(AREA, CRASHES, FAULTS)
@@ -91,7 +95,7 @@ def truncated_segment_extended(patch: Patch) -> None:
 @mutant(AREA, CRASHES, "test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read")
 def read_misses_moved_entries(patch: Patch) -> None:
     """A read looks in the tail for entries that have just moved to a segment file."""
-    patch.setattr(SegmentedLogs, "_reading_tail", lambda self, generation, segments: nullcontext())
+    patch.setattr(SegmentedLogs, "_fail_if_tail_moves", lambda self, generation, segments: nullcontext())
 
 
 @mutant(AREA, CRASHES, DIRECT_FAULTS)
@@ -103,7 +107,7 @@ def direct_write_beside_a_move(patch: Patch) -> None:
 @mutant(AREA, CRASHES, DIRECT_FAULTS)
 def direct_write_skips_the_tail(patch: Patch) -> None:
     """A large append goes to its segment file without the entries that are still in the database."""
-    rewrite(patch, DirectWriter, "_extend", "tail + added", "added")
+    rewrite(patch, DirectWriter, "_append_to_segment_files", "tail + added", "added")
 
 
 @mutant(AREA, CRASHES, DIRECT_FAULTS)
@@ -122,7 +126,7 @@ def direct_write_takes_part_of_the_tail(patch: Patch) -> None:
 def direct_file_removed_as_garbage(patch: Patch) -> None:
     """A segment file is removed between its creation by a large append and the write that lists it."""
     locked = "with self._store.write_lock:\n                    is_rewriting"
-    rewrite(patch, Mover, "remove_garbage", locked, "if True:\n                    is_rewriting")
+    rewrite(patch, TailMover, "remove_garbage", locked, "if True:\n                    is_rewriting")
 
 
 @mutant(AREA, SUMMARIES, "test_stored_log_summary_gives_the_same_sizes_and_offsets_as_a_full_log_scan")

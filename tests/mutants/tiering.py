@@ -37,4 +37,4 @@ def queue_leases_before_loading(patch: Patch) -> None:
 )
 def restore_keeps_the_manifest(patch: Patch) -> None:
     """A restored partition still lists the objects of the cluster that was backed up."""
-    patch.setattr(restore_writer, "reset_manifest", lambda log, machine, raft_start: None)
+    patch.setattr(restore_writer, "reset_tiering_manifest", lambda log, machine, raft_start: None)

@@ -14,7 +14,7 @@ from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter, 
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
-from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionMarkers
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.partition import partition_reader
 from raftmq.node.partition.leader.transactions import Enlistments
@@ -49,7 +49,7 @@ def empty_end_replaces_another(patch: Patch) -> None:
         *, commit: bool, keep_epoch: bool,
     ) -> Any:  # fmt: skip
         spare = await self._allocate_spare_id(await self._require_transaction(at, name, timeout_ms))
-        return await self._change(at, name, commands.End(*producer, commit, spare, keep_epoch), timeout_ms)
+        return await self._replicate_change(at, name, commands.End(*producer, commit, spare, keep_epoch), timeout_ms)
 
     patch.setattr(TransactionCoordinator, "end", at_once)
 
@@ -57,7 +57,7 @@ def empty_end_replaces_another(patch: Patch) -> None:
     def ending(end: Any, known: Transaction, asked: Any, *rest: Any, keep_epoch: bool = False) -> Transaction:
         last = known.ended
         is_next = known.is_of(asked.producer_id, asked.epoch) and last is not None
-        if known.state.is_ending and is_next and not last.is_of(asked.producer_id, asked.epoch):
+        if known.state.is_ending and is_next and not last.belongs_to(asked.producer_id, asked.epoch):
             return transaction._with_decision(known, asked.commit, *rest, keep_epoch=keep_epoch)
         decided: Transaction = end(known, asked, *rest, keep_epoch=keep_epoch)
         return decided
@@ -70,7 +70,7 @@ def end_decided_twice(patch: Patch) -> None:
     @instead(patch, transaction, "end")
     def ending(end: Any, known: Transaction, asked: Any, *rest: Any, keep_epoch: bool = False) -> Transaction:
         last = known.ended
-        if known.state.is_ending and last is not None and last.is_of(asked.producer_id, asked.epoch):
+        if known.state.is_ending and last is not None and last.belongs_to(asked.producer_id, asked.epoch):
             state = State.COMMITTING if asked.commit else State.ABORTING
             return replace(known, state=state, ended=replace(last, commit=asked.commit))
         decided: Transaction = end(known, asked, *rest, keep_epoch=keep_epoch)
@@ -119,15 +119,15 @@ def enlistment_not_voided(patch: Patch) -> None:
 def marker_of_the_same_epoch(patch: Patch) -> None:
     """The end of a transaction leaves its producer in the epoch that it was in"""
 
-    @instead(patch, TransactionEnds, "send_markers")
-    async def telling(tell: Any, self: TransactionEnds, end: Any, *rest: Any) -> None:
+    @instead(patch, TransactionMarkers, "send_markers")
+    async def telling(tell: Any, self: TransactionMarkers, end: Any, *rest: Any) -> None:
         await tell(self, replace(end, epoch_after=end.epoch), *rest)
 
 
 @mutant(AREA, LATE, "test_duplicate_abort_marker_does_not_abort_the_next_transaction")
 def ends_not_numbered(patch: Patch) -> None:
     """Where transactions keep their epoch, an end that comes again, late, ends the next one"""
-    patch.setattr(TransactionEnds, "may_be_numbered", lambda self: False)
+    patch.setattr(TransactionMarkers, "may_number_decisions", lambda self: False)
 
 
 @mutant(AREA, LATE, "test_duplicate_commit_marker_does_not_commit_the_next_transaction")
@@ -146,7 +146,7 @@ def late_finish_counts(patch: Patch) -> None:
     @instead(patch, TransactionsMachine, "decide")
     def deciding(decide: Any, self: TransactionsMachine, name: str, change: Any, now: Any) -> Any:
         known = self.transactions.get(name)
-        if isinstance(change, commands.Finish) and known is not None and known.ended is not None:
+        if isinstance(change, commands.MarkComplete) and known is not None and known.ended is not None:
             change = replace(change, number=known.ended.number)
         return decide(self, name, change, now)
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.gathering import gather_results
 from raftmq.errors import NoLeader, PermissionDenied
-from raftmq.mirror.rpc_helpers import for_each
+from raftmq.mirror.rpc_helpers import map_concurrently
 from raftmq.node.controller import control_loop
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.controller.reassignment_driver import Operations
@@ -46,16 +46,16 @@ async def test_gathered_results_have_the_expected_errors_and_a_bug_is_raised() -
 
 async def test_denied_request_of_a_mirror_does_not_hide_a_bug_in_another() -> None:
     with pytest.raises(AssertionError):
-        await for_each([PermissionDenied("no"), BUG], end_with)
+        await map_concurrently([PermissionDenied("no"), BUG], end_with)
 
 
 @pytest.mark.parametrize("bug", [BUG, KeyError(1)], ids=repr)
 def test_control_loop_survives_an_expected_error_but_not_a_bug(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, bug: Exception
 ) -> None:
-    monkeypatch.setattr(ControlLoop, "_register", lambda _: end_with(EXPECTED))
+    monkeypatch.setattr(ControlLoop, "_register_node", lambda _: end_with(EXPECTED))
     cluster.pass_time(1)
-    monkeypatch.setattr(ControlLoop, "_register", lambda _: end_with(bug))
+    monkeypatch.setattr(ControlLoop, "_register_node", lambda _: end_with(bug))
     expect_stop(cluster, bug)
 
 
@@ -74,12 +74,14 @@ def test_failed_leader_transfer_does_not_hide_a_bug_in_another(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(LIMIT)
-    transfers = [control_loop.Transfer(group, 1, 2) for group in (1, 2)]
+    transfers = [control_loop.LeadershipTransfer(group, 1, 2) for group in (1, 2)]
     monkeypatch.setattr(control_loop, "plan_transfers", lambda *_, **__: transfers)
-    monkeypatch.setattr(ControlLoop, "_transfer", lambda _, one: end_with(EXPECTED if one.group == 1 else BUG))
+    monkeypatch.setattr(
+        ControlLoop, "_transfer_leadership", lambda _, one: end_with(EXPECTED if one.group == 1 else BUG)
+    )
     leader = cluster.leader()
     monkeypatch.setattr(cluster.at(leader), "leaders", dict)
-    cluster.node_core(leader)._control_loop._balanced = None, 0
+    cluster.node_core(leader)._control_loop._last_balanced_state = None, 0
     expect_stop(cluster, BUG)
 
 
@@ -88,5 +90,7 @@ def test_coordinator_without_a_leader_does_not_hide_a_bug_in_polling_another(
 ) -> None:
     cluster.begin(LIMIT)
     first = cluster.coordinators()[0]
-    monkeypatch.setattr(GroupPositions, "_ask", lambda _, at, topics: end_with(EXPECTED if at == first else BUG))
+    monkeypatch.setattr(
+        GroupPositions, "_poll_coordinator", lambda _, at, topics: end_with(EXPECTED if at == first else BUG)
+    )
     expect_stop(cluster, BUG)

@@ -103,15 +103,15 @@ async def test_port_is_closed_while_clients_are_refused_and_reopens_once_it_is_f
     connections = ConnectionTable(Scheduler())
     listener = Listener(Greeter(), PLAIN_TEXT)
     port = await listener.start("127.0.0.1", 0)
-    following = asyncio.create_task(listener.follow_rejection(connections))
+    following = asyncio.create_task(listener.close_ports_while_rejecting(connections))
     if was_used:
         await read_greeting(port)
-    connections.set_rejection("cut off")
+    connections.set_rejection_reason("cut off")
     await until(lambda: not listener.is_open)
     with pytest.raises(ConnectionRefusedError):
         await read_greeting(port)
     with socket.create_server(("127.0.0.1", port)), capture_logs() as logged:
-        connections.set_rejection("")
+        connections.set_rejection_reason("")
         await until(lambda: bool(logged))
         assert not listener.is_open
     await until(lambda: listener.is_open)

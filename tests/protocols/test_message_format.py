@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import check_records
-from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
-from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, describe_headers, headers_of
+from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SQS_SEAL, HeaderSigner
+from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, headers_of, pack_headers_as_json
 from raftmq.errors import InvalidArgument
-from raftmq.protocols.amqp.records.header_values import from_header, to_header
+from raftmq.protocols.amqp.records.header_values import from_record_header, to_record_header
 from raftmq.protocols.amqp.records.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
 from raftmq.protocols.amqp.records.record_mapping import (
     PROPERTIES_BYTES_MAX,
@@ -28,14 +28,14 @@ from raftmq.protocols.amqp.records.record_mapping import (
     serialize_record,
 )
 from raftmq.protocols.amqp.wire import field_tables
-from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
 from raftmq.protocols.sqs import record_mapping
 from raftmq.v1 import types_pb2
 
 pytestmark = pytest.mark.extended
 
 SEEDED = settings(max_examples=60, derandomize=True, deadline=None)
-SEALS = Seals(b"secret", required_since_ms=1_000)
+SEALS = HeaderSigner(b"secret", required_since_ms=1_000)
 
 
 class Message(NamedTuple):
@@ -51,14 +51,14 @@ def record_of(message: Message) -> types_pb2.Record:
 
 def through_kafka(record: types_pb2.Record) -> types_pb2.Record:
     written = b"".join(
-        kafka_batch.write_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
+        kafka_batch.encode_stored_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
     )
-    return kafka_batch.record_set(kafka_batch.read_batch(written).records, 1).records[0]
+    return kafka_batch.decode_record_set(kafka_batch.read_batch(written).records, 1).records[0]
 
 
 def envelope(headers: dict[str, Any] | None = None, **properties: bytes) -> Envelope:
     table = {} if headers is None else {"headers": field_tables.encode_bare_table(headers)}
-    return Envelope(route_of("shop", "orders.new"), write_properties(table | properties))
+    return Envelope(encode_exchange_and_key("shop", "orders.new"), encode_properties(table | properties))
 
 
 def published(sent: Envelope, body: bytes = b"body", **options: Any) -> types_pb2.Record:
@@ -99,7 +99,7 @@ def send_sqs(message: Message) -> tuple[types_pb2.Record, Message]:
     headers = {name: value for name, value in message.headers if re.fullmatch("[a-zä-]+", name) and value}
     attributes = record_mapping.attributes_as_json({name: ("Binary", value) for name, value in headers.items()})
     record = types_pb2.Record(value=b"text", key=b"group")
-    record_mapping.add_attributes(record, record_mapping.attributes_of({"MessageAttributes": attributes}))
+    record_mapping.add_attributes_as_headers(record, record_mapping.parse_attributes({"MessageAttributes": attributes}))
     check_records([record])
     return record, Message(b"text", b"group", list(headers.items()))
 
@@ -133,9 +133,9 @@ def receive_sqs(record: types_pb2.Record) -> Received:
     body, marks = record_mapping.to_sqs_body(record)
     attributes = record_mapping.to_sqs_attributes(record, record_mapping.system_headers(record, NO_SEALS, 0), marks)
     for name, attribute in record_mapping.attributes_as_json(attributes).items():
-        assert record_mapping.attributes_of({"MessageAttributes": {name: attribute}}) == {name: attributes[name]}
+        assert record_mapping.parse_attributes({"MessageAttributes": {name: attribute}}) == {name: attributes[name]}
     group = record_mapping.group_id(record, is_fifo=True)
-    assert record_mapping.text_of(group.encode())
+    assert record_mapping.decode_sqs_text(group.encode())
     key = base64.b64decode(group[7:]) if group.startswith("base64:") else group.encode()
     return _with_other_headers(
         base64.b64decode(body) if record_mapping.ENCODING in marks else body.encode(),
@@ -192,7 +192,7 @@ def test_message_keeps_body_and_key_across_protocols_and_omitted_headers_are_rep
 def test_json_summary_of_excess_headers_fits_its_size_limit_and_counts_every_header(
     headers: list[Header], max_bytes: int
 ) -> None:
-    written = describe_headers(headers, max_bytes)
+    written = pack_headers_as_json(headers, max_bytes)
     assert len(written) <= max_bytes
     assert sum(one.get("more", 1) for one in json.loads(written)) == len(headers)
 
@@ -202,9 +202,9 @@ def test_sqs_message_id_is_delivered_to_amqp_as_the_message_id_property() -> Non
     assert envelope_of(record, "queue").properties["message_id"] == b"id-7"
 
 
-@pytest.mark.parametrize("seals", [NO_SEALS, Seals(b"secret"), Seals(b"secret", 1)])
+@pytest.mark.parametrize("seals", [NO_SEALS, HeaderSigner(b"secret"), HeaderSigner(b"secret", 1)])
 @given(values=st.lists(st.binary(max_size=4), min_size=2, max_size=4, unique=True))
-def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: Seals, values: list[bytes]) -> None:
+def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: HeaderSigner, values: list[bytes]) -> None:
     original = record_of(Message(values[0], None, [(record_mapping.ID, b"id-7")]))
     seals.add(SQS_SEAL, original)
     copies = [types_pb2.Record(value=value, headers=original.headers) for value in values[1:]]
@@ -221,7 +221,7 @@ def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: Seals,
 
 def test_sqs_number_attribute_edited_to_text_by_another_protocol_gets_type_string() -> None:
     record = types_pb2.Record()
-    record_mapping.add_attributes(record, {"size": ("Number", b"43")})
+    record_mapping.add_attributes_as_headers(record, {"size": ("Number", b"43")})
     assert record_mapping.to_sqs_attributes(edited(record, {"size": b"large"}), {}, {}) == {
         "size": ("String", b"large")
     }
@@ -250,7 +250,8 @@ TABLE_NAMES = st.sampled_from(["a", "b", "", "type", "amqp", "raftmq-routing-key
 @example({AMQP_SEAL: field_tables.write("own")}, {}, True)
 def test_amqp_properties_round_trip_byte_for_byte(entries: dict[str, bytes], properties: Any, is_legacy: bool) -> None:
     sent = Envelope(
-        route_of("shop", ""), write_properties({"headers": field_tables.join_entries(entries), **properties})
+        encode_exchange_and_key("shop", ""),
+        encode_properties({"headers": field_tables.join_entries(entries), **properties}),
     )
     assert envelope_of(published(sent, is_legacy=is_legacy), "queue").whole == sent.whole
 
@@ -266,9 +267,9 @@ def test_amqp_table_and_array_headers_are_json_for_other_protocols() -> None:
 def test_record_header_round_trips_through_an_amqp_field_even_with_a_wrong_type_hint(
     written: bytes, types: str, value: bytes | None
 ) -> None:
-    own_types, own_value = to_header(written) or ("", b"")
+    own_types, own_value = to_record_header(written) or ("", b"")
     for pair in ((types, own_value), (own_types, value or b""), (types, value or b"")):
-        assert to_header(from_header(*pair))[1] == pair[1]
+        assert to_record_header(from_record_header(*pair))[1] == pair[1]
 
 
 JSON = st.recursive(

@@ -11,7 +11,7 @@ from pamqp.commands import Basic
 import raftmq
 from raftmq.core.metadata.users import Users
 from raftmq.core.records.batch import partition_for_key
-from raftmq.core.records.header_signatures import Seals
+from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.core.records.headers import DEATH_VALID_IN, LAST_DEATH_QUEUE
 from raftmq.errors import PreconditionFailed
 from tests.protocols.amqp.client import Client, until
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.extended
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[FrontEndCluster]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Users, "seals", Seals(b"secret", required_since_ms=1))
+        patch.setattr(Users, "seals", HeaderSigner(b"secret", required_since_ms=1))
         with front_end_cluster() as started:
             yield started
 

@@ -27,8 +27,8 @@ from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.amqp import permissions
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
-from raftmq.server.definitions.rabbitmq.purge_permission import limit_purging
+from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, compile_matcher, expand_to_name_set
+from raftmq.server.definitions.rabbitmq.purge_permission import drop_unsafe_purge_rules
 from raftmq.v1 import exchanges_pb2
 from tests.rabbitmq.exports import exchange, permission, queue, user
 
@@ -86,7 +86,7 @@ def test_imported_acls_allow_the_same_actions_as_the_rabbitmq_permissions_and_no
             permissions=[permission("ann", vhost, configure, write, read)],
             queues=[queue(name, vhost=vhost) for name in NAMES],
         )
-        access, (c, w, r) = Access(plan), map(matcher, (configure, write, read))
+        access, (c, w, r) = Access(plan), map(compile_matcher, (configure, write, read))
         for name, other in product(NAMES, repeat=2):
             binds = r(name) and w(other)
             assert access.actions(VHOSTS[vhost], name, other) == {
@@ -95,7 +95,7 @@ def test_imported_acls_allow_the_same_actions_as_the_rabbitmq_permissions_and_no
             }, (configure, write, read, name, other)  # fmt: skip
         for elsewhere in VHOSTS.keys() - {vhost}:
             assert not any(access.actions(VHOSTS[elsewhere], "app.in", "app.out").values())
-            assert access.permissions.may_use(ANN, VHOSTS[elsewhere]) == (elsewhere == "/")
+            assert access.permissions.may_use_vhost(ANN, VHOSTS[elsewhere]) == (elsewhere == "/")
         is_reported = any(what == "permissions" for what, _ in plan.changed)
         assert is_reported == (not {configure, write, read} <= {*EXACT})
 
@@ -106,7 +106,7 @@ def test_imported_acls_allow_the_same_actions_as_the_rabbitmq_permissions_and_no
 def test_imported_permission_prefix_does_not_match_escaped_queue_names(vhost: str, known: str, pattern: str) -> None:
     plan = planned(permissions=[permission("ann", vhost, *[pattern] * 3)], queues=[queue(known, vhost=vhost)])
     access = Access(plan)
-    matches = matcher(pattern)
+    matches = compile_matcher(pattern)
     for name in ("app@host", "app host", known):
         actions = access.actions(VHOSTS[vhost], name, name)
         actions["purge"] = access.has(permissions.to_purge(VHOSTS[vhost].broker_name(name)))
@@ -125,7 +125,7 @@ def test_imported_permission_prefix_ending_in_an_underscore_covers_new_queues() 
 def test_second_rabbitmq_import_skips_acls_that_combined_with_earlier_ones_would_widen_purge_rights() -> None:
     def after(first: Any, second: Any) -> AccessPlan:
         plan = planned(permissions=[second])
-        limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
+        drop_unsafe_purge_rules(plan, planned(permissions=[first]).users["ann"].rules.values())
         return plan
 
     owner = permission("ann", "/")
@@ -186,7 +186,9 @@ def test_full_access_in_one_virtual_host_gives_no_control_of_queues_in_another()
 def test_only_the_bare_wildcard_acl_matches_across_virtual_hosts(rule: str, matched: list[str]) -> None:
     rules = with_rules({}, [Rule("ann", Resource.TOPIC, rule, Operation.READ)])
     allowed = Permissions((), lambda: rules)
-    assert [name for name in ("live", "live~a", "lives~a") if allowed.rights(ANN, Resource.TOPIC, name)] == matched
+    assert [
+        name for name in ("live", "live~a", "lives~a") if allowed.allowed_operations(ANN, Resource.TOPIC, name)
+    ] == matched
 
 
 def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
@@ -196,7 +198,7 @@ def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
     names = ["".join(letters) for length in (1, 2, 3) for letters in product("ab.é", repeat=length)]
     for _ in range(4_000):
         pattern = "".join(rng.choices(pieces, k=rng.randrange(1, 7)))
-        found = expand(pattern)
+        found = expand_to_name_set(pattern)
         try:
             compiled = re.compile(pattern.encode())
         except re.error:

@@ -8,14 +8,20 @@ from raftmq.cli.commands.rabbitmq.amqp_consumer import AmqpUrl
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.server.definitions.rabbitmq.access_plan import access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plan_of, plans_of
+from raftmq.server.definitions.rabbitmq.import_plan import (
+    Plan,
+    Remarks,
+    plan_vhost_import,
+    plan_vhost_imports,
+    skipped_global_definitions,
+)
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, permission, policy, queue, user
 
 QUORUM = {"x-queue-type": "quorum"}
 
 
 def planned(vhost: str = "/", **parts: object) -> Plan:
-    return plan_of(Definitions.model_validate(parts), vhost)
+    return plan_vhost_import(Definitions.model_validate(parts), vhost)
 
 
 def named(remarks: Remarks) -> set[tuple[str, str]]:
@@ -26,7 +32,7 @@ def test_imported_policy_changes_queue_settings_but_not_declared_arguments() -> 
     orders = planned(**SHOP).queues["orders"]
     assert orders.declared.arguments == {"x-delivery-limit": 3, **QUORUM}
     assert orders.unused_ms == 86_400_000
-    assert orders.by_policy["dead_letter_exchange"] == "graveyard"
+    assert orders.policy_overrides["dead_letter_exchange"] == "graveyard"
 
 
 @pytest.mark.parametrize(
@@ -116,8 +122,8 @@ def test_rabbitmq_import_reports_ignored_definition_keys_without_showing_their_v
     }
     definitions = Definitions.model_validate(export)
     vhosts = {"/": VirtualHost("/")}
-    parts = [*plans_of(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)]
-    found = named(left_out_of_file(definitions)).union(*(named(part.left_out) for part in parts))
+    parts = [*plan_vhost_imports(definitions, vhosts), access_plan_of(definitions, vhosts, all_users=True)]
+    found = named(skipped_global_definitions(definitions)).union(*(named(part.left_out) for part in parts))
     owners = "virtual host /", "queue q", "exchange x", "binding x -> q", "policy p", "policy cap"
     assert {name for _, name in found} == {
         *(f"new of {owner}" for owner in (*owners, "a permission of ann", "a topic permission of ann")),
@@ -137,7 +143,7 @@ def test_rabbitmq_import_reports_ignored_definition_keys_without_showing_their_v
 )
 def test_queues_without_a_type_get_the_default_of_their_virtual_host(settings: Part) -> None:
     queues = [queue("plain"), queue("classic", {"x-queue-type": "classic"}), queue("typed", type="classic")]
-    (plan,) = plans_of(Definitions.model_validate({"queues": queues, **settings}), {"/": VirtualHost("/")})
+    (plan,) = plan_vhost_imports(Definitions.model_validate({"queues": queues, **settings}), {"/": VirtualHost("/")})
     assert (plan.default_queue_type, plan.left_out) == ("quorum", {})
     assert [key for key, one in plan.queues.items() if one.declared.arguments == QUORUM] == ["plain"]
 

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 import raftmq
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.record_cache import Records
@@ -60,7 +60,7 @@ def test_failed_internal_assertion_in_queue_delivery_code_stops_the_node(run, tm
 
 def test_failed_assertion_in_the_control_loop_stops_the_node_and_its_writes(run, tmp_path, monkeypatch):
     async def scenario(node, client):
-        monkeypatch.setattr(ControlLoop, "_leave_bad_disks", break_invariant)
+        monkeypatch.setattr(ControlLoop, "_shed_leaders_on_bad_disk", break_invariant)
         assert await node.failed is BUG
         assert node._driver._stopped
 
@@ -96,12 +96,12 @@ def test_failure_of_one_connection_does_not_stop_the_node(run, tmp_path, monkeyp
         SharedTimers().add(loop.time(), break_invariant)
         assert await reported.get() is BUG
 
-        monkeypatch.setattr(Http2Connection, "_await_turn", break_invariant)
+        monkeypatch.setattr(Http2Connection, "_schedule_ping_timer", break_invariant)
         with socket.create_connection(("127.0.0.1", node._config.entry.peer_port)):
             assert await reported.get() is BUG
         monkeypatch.undo()
 
-        calls = BackgroundTasks("calls", log_bug)
+        calls = BackgroundTasks("calls", log_task_failure)
         calls.spawn(fails())
         await calls.wait()
 

@@ -70,9 +70,9 @@ async def test_http_requests_get_200_503_or_504_but_never_500_at_every_step_of_n
         statuses.append(dict(await asyncio.gather(*starmap(status_of, REQUESTS.items()))))
         with suppress(Unavailable, ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", config.entry.peer_port)).close()
-            snapshots.append([part async for part in node._snapshot(ORDERS_GROUP, 0)])
+            snapshots.append([part async for part in node._stream_snapshot(ORDERS_GROUP, 0)])
 
-    node._closers = Steps(probe)
+    node._shutdown_stack = Steps(probe)
     async with aiohttp.ClientSession(f"http://127.0.0.1:{config.entry.http_port}") as http:
         with capture_logs() as logs:
             try:
@@ -104,5 +104,5 @@ async def test_storage_failure_at_a_stop_is_a_failure_to_start_only_if_the_start
     for name in ("keep_polling", "_tune_garbage_collector", "_fail_stop"):
         monkeypatch.setattr(main, name, Mock())
     with nullcontext() if has_started else pytest.raises(StorageError):
-        await main._serve(node, None)
+        await main._serve_until_stopped(node, None)
     assert main._fail_stop.call_args_list == [call(failure, None)] * has_started

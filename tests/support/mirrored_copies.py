@@ -12,14 +12,14 @@ from raftmq.mirror.batch_builder import pack
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import findings_of, wait_for_mirror, wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import Slice, SourceTopic
+from raftmq.mirror.source import RecordSlice, SourceTopic
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from tests.support.mirrors import TOPIC
 
 COPY = PREFIX + TOPIC
 
 
-async def mirrored_topic(client: Client, found: Slice) -> TopicDescription:
+async def mirrored_topic(client: Client, found: RecordSlice) -> TopicDescription:
     await Destination(client).create(SourceTopic(COPY, "a test", 1, {}), 0)
     topic = await client.admin.describe_topic(COPY)
     for append in pack(found, 0):

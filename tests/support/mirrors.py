@@ -13,7 +13,7 @@ from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import findings_of, wait_for_mirror
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.mirror.source import Slice
+from raftmq.mirror.source import RecordSlice
 from raftmq.sim import Cluster
 from tests.protocols.amqp.client import until
 
@@ -29,7 +29,9 @@ async def mirroring(
 
     async def has_copy() -> bool:
         assert not running.done(), running.result()
-        return any(topic.mirror_source and options.selects(topic.name) for topic in await client.admin.list_topics())
+        return any(
+            topic.mirror_source and options.is_topic_selected(topic.name) for topic in await client.admin.list_topics()
+        )
 
     try:
         await until(has_copy)
@@ -57,8 +59,8 @@ def simulate(scenario: Callable[[Client], Awaitable[None]]) -> None:
         cluster.run(connected(cluster.client()), limit_s=120)
 
 
-def records_at(*offsets: int, end: int = 0) -> Slice:
-    return Slice(end or offsets[-1] + 1, list(offsets), [encode_record(b"key", b"%d" % at) for at in offsets])
+def records_at(*offsets: int, end: int = 0) -> RecordSlice:
+    return RecordSlice(end or offsets[-1] + 1, list(offsets), [encode_record(b"key", b"%d" % at) for at in offsets])
 
 
 async def write(client: Client, *values: bytes, topic: str = TOPIC, partition: int = 0) -> None:

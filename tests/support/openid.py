@@ -14,14 +14,14 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 
 
 @contextmanager
 def trusted_certificate(folder: Path) -> Iterator[Path]:
     """Yield a file with a key and a certificate for localhost, which this process and new nodes trust."""
     authority = Authority.create("provider")
-    pair = authority.issue("localhost", ["localhost"], Use.NODE)
+    pair = authority.issue("localhost", ["localhost"], CertificateUsage.NODE)
     (folder / "provider-ca.pem").write_bytes(authority.certificate)
     (folder / "provider.pem").write_bytes(pair.key + pair.certificate)
     with pytest.MonkeyPatch.context() as patch:

@@ -101,7 +101,7 @@ class TieredCluster:
     def segments(self) -> set[str]:
         """The names of this cluster's segments in the store."""
         own = [key for key in self.store.objects if key.startswith(self.client.cluster_id)]
-        return {name for folder in layout.folders_in(own).values() for _, name in folder.segments}
+        return {name for folder in layout.parse_partition_folders(own).values() for _, name in folder.segments}
 
     @property
     def listed(self) -> set[str]:

@@ -13,7 +13,7 @@ def sample(at: float, latency: float = 0.0, records: int = 1, partition: int = 0
 
 
 def test_latency_percentiles_are_weighted_by_records() -> None:
-    spread = statistics.latencies([sample(1, 0.5, records=1), sample(2, 0.1, records=99)])
+    spread = statistics.latency_percentiles([sample(1, 0.5, records=1), sample(2, 0.1, records=99)])
     assert spread == (0.1, 0.1, 0.1, 0.5)
 
 

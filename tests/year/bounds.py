@@ -47,29 +47,29 @@ CACHES = {
     "Leases._workers": QUEUES * (3 * CAP + 1),
     "LoadHistory._seconds": KEPT_S,
     "LogLimiter._logged_at": 3 * CAP,
-    "MemberHandlers._patterns": CAP,
+    "ConsumerHeartbeatHandler._topic_pattern_cache": CAP,
     "ForwardedCalls._remote_flow": 3 * CAP + 2,
-    "PendingAcks._persisted": GROUPS * CAP,
-    "ProduceMethod._checked_producers": CAP,
+    "PendingAcks._persist_times": GROUPS * CAP,
+    "ProduceMethod._checked_producer_ids": CAP,
     "QueueSet._queues": 4 * (CAP + 2),  # two connections and their channels
-    "Queues._leased": 2 * (CAP + 2),  # weak references to the queues in those sets
-    "ReceiveMethod._turns": CAP,
+    "Queues._leased_queues": 2 * (CAP + 2),  # weak references to the queues in those sets
+    "ReceiveMethod._round_robin_counters": CAP,
     "TimeIndexes._indexes": 1,  # for the one topic that is searched by time
-    "_Second.used_s": KEPT_S * CAP,
-    "_Second.waits_s": KEPT_S * CAP,
+    "_LoadBucket.used_s": KEPT_S * CAP,
+    "_LoadBucket.waits_s": KEPT_S * CAP,
     # These hold only the last value that was used or computed.
-    "Channel._last_queue": 2,
+    "Channel._last_declared_queue": 2,
     "ChannelPublisher._envelope": 2,
-    "ChannelPublisher._method": 2,
+    "ChannelPublisher._last_publish_method": 2,
     "ClusterSnapshots._snapshot_task": 2,
-    "ControlLoop._balanced": 2,
-    "GroupPositions._answers": 1,
+    "ControlLoop._last_balanced_state": 2,
+    "GroupPositions._responses_by_coordinator": 1,
     "MetadataGroup._settled": 2,
-    "MetadataView._limits": 3 * GROUPS,
-    "Mover.run: found": 2,
-    "Mover.run: key": 2,
-    "Mover.run: name": 1,
-    "Mover.run: old": 1,
+    "MetadataView._append_limits_cache": 3 * GROUPS,
+    "MoveTaskRunner.run: due_move": 2,
+    "MoveTaskRunner.run: key": 2,
+    "MoveTaskRunner.run: name": 1,
+    "MoveTaskRunner.run: old": 1,
 }
 """The most entries per node in each cache. A cache may remember the names of deleted things."""
 
@@ -79,22 +79,22 @@ LIMITS = {
     "SqsContext.requests": 60,
     # One entry for each node, which appears on first use.
     "Queues._nodes": NODES,
-    "Sessions._registered": 3 * NODES,
-    "Sessions._since": 3 * NODES,
+    "NodeSessions._registration_seen_at": 3 * NODES,
+    "NodeSessions._alive_since": 3 * NODES,
     # One entry for each Raft group or queue group that exists, which appears on first use.
-    "Barriers._applying": GROUPS,
-    "Barriers._watches": 5 * GROUPS,
+    "ReadBarriers._reads_awaiting_apply": GROUPS,
+    "ReadBarriers._offset_watches": 5 * GROUPS,
     "Coordinator._enlistments": 3,
-    "Coordinator._next_rest": 1,
+    "Coordinator._next_empty_group_check": 1,
     "Deadlines._deadlines": 3 * GROUPS,
     "EntryCacheBudget._cache_sizes": 3 * GROUPS,
     "LocalQueues._drivers": GROUPS,
-    "LogMaintenance._prepared": GROUPS,
+    "LogMaintenance._prepared_trims": GROUPS,
     "QueueDriver.settings_context": GROUPS,
-    "ReplicaTimers._resting": (NODES - 1) * (1 + GROUPS),  # by peer
+    "ReplicaTimers._idle_groups_by_node": (NODES - 1) * (1 + GROUPS),  # by peer
     "Traffic.fetched": GROUPS,
     "Traffic.produced": GROUPS,
-    "TransactionCoordinator._next_forget": 1,
+    "TransactionCoordinator._next_id_expiry_check": 1,
     "disk: SUMMARY rows": GROUPS,
     # The ends of the logs, which are below the size at which they are truncated.
     "Catalog.logs": 4 * GROUPS,
@@ -106,17 +106,17 @@ LIMITS = {
     "disk: log entries": 4 * GROUPS,
     "disk: segment files": 2 * GROUPS,
     # What the last few seconds left behind.
-    "ControlLoop._resting": GROUPS,
-    "ElectionLimiter._standing": 3 * GROUPS,
-    "InSyncSet._growth": 15 * GROUPS,
+    "ControlLoop._transfer_cooldowns": GROUPS,
+    "ElectionLimiter._running_elections": 3 * GROUPS,
+    "InSyncSet._last_index_history": 15 * GROUPS,
     "LogMaintenance._changed": GROUPS,
     "ReplicaTimers._heap": 15 * GROUPS,
-    "ReplicaTimers._scheduled": GROUPS,
+    "ReplicaTimers._deadline_by_group": GROUPS,
     # Values of a fixed size.
     "Handle._args": 32,
     "HeartbeatAcks.timed": 2 * NODES,
     "PolicyRollout._applied_by": 2,
-    "SnapshotSender._sending": 2,
+    "SnapshotSender._transfers_in_flight": 2,
     "outdated metadata images": 3,
 }
 """The most items per node in other places. Nested items count too, so a pair in a list is three items."""

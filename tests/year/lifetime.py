@@ -107,7 +107,7 @@ class _Lifetime:
         self._outcome.visits += len(self._churn.visits)
 
     def _skip(self, days: float, then_s: int) -> None:
-        self._sim.skip(int(days * DAY_MS) * 1_000)
+        self._sim.skip_time(int(days * DAY_MS) * 1_000)
         self._sim.run(then_s * SECOND)
 
     def _census_at_rest(self) -> list[Census]:
@@ -117,7 +117,7 @@ class _Lifetime:
         self._sim.run(12 * SECOND)
         self._sim.expect(
             5 * SECOND,
-            lambda: not any(node.core.replicas._written_to for node in self._sim.nodes.values()),
+            lambda: not any(node.core.replicas._recently_written_groups for node in self._sim.nodes.values()),
             "the replicas do not come to rest",
         )
         gc.collect()  # for the tables that hold weak references
@@ -130,7 +130,7 @@ class _Lifetime:
         node.kill()
         node.store.crash()
         self._sim.run(self._rng.randint(1, 5) * SECOND)
-        self._sim.start_again(node)
+        self._sim.restart_if_stopped(node)
         self._sim.run(6 * SECOND)
         self._outcome.restarts += 1
 

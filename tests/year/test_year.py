@@ -28,5 +28,8 @@ def test_memory_leak_check_flags_growth_in_total_entries_but_not_moves_between_n
     assert leaks(nodes("Any._table", 2, 0), nodes("Any._table", 2, 1))
     assert not leaks(nodes("Traffic.produced", 0), nodes("Traffic.produced", GROUPS))
     assert leaks(nodes("Traffic.produced", 0), nodes("Traffic.produced", GROUPS + 1))
-    assert leaks(nodes("ReceiveMethod._turns", 0), nodes("ReceiveMethod._turns", CACHES["ReceiveMethod._turns"] + 1))
+    assert leaks(
+        nodes("ReceiveMethod._round_robin_counters", 0),
+        nodes("ReceiveMethod._round_robin_counters", CACHES["ReceiveMethod._round_robin_counters"] + 1),
+    )
     assert leaks([Census()], [Census(names={"Any._name": "a deleted topic"})])

@@ -34,7 +34,7 @@ OperationsArgument = Annotated[
 
 
 @dataclass(frozen=True)
-class Names:
+class ResourceNameOptions:
     """These options name the topics, groups and exchanges that an ACL applies to."""
 
     topic: Annotated[
@@ -59,7 +59,7 @@ class Names:
 
 
 @dataclass(frozen=True)
-class Resources(Names):
+class ResourceOptions(ResourceNameOptions):
     """These options name the resources of an ACL, which may include the cluster itself."""
 
     binding: Annotated[
@@ -96,7 +96,7 @@ async def allow(
     target: Target,
     user: UserArgument,
     operations: OperationsArgument,
-    resources: Resources,
+    resources: ResourceOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Allow a user to perform operations, in addition to the user's existing permissions.
@@ -106,7 +106,9 @@ async def allow(
     raftmq acl allow billing read --group billing
     """
     words = _parse_operations(operations)
-    await _add(target, [AccessRule(user, *of, allow=words) for of in resources.selected_resources()], as_json=as_json)
+    await _add_rules(
+        target, [AccessRule(user, *of, allow=words) for of in resources.selected_resources()], as_json=as_json
+    )
 
 
 @app.command()
@@ -115,7 +117,7 @@ async def deny(
     target: Target,
     user: UserArgument,
     operations: OperationsArgument,
-    resources: Resources,
+    resources: ResourceOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Deny operations to a user, even if other ACLs allow them. Nothing can be denied to the administrators in
@@ -128,7 +130,7 @@ async def deny(
                 f"ACLs do not apply to {user}: first remove the name from 'permissions.administrators' in cluster.yml",
                 param_hint="USER",
             )
-        _show(await client.admin.add_rules(rules), as_json=as_json)
+        _show_rules(await client.admin.add_rules(rules), as_json=as_json)
 
 
 @app.command()
@@ -143,7 +145,7 @@ async def grant(
             show_default=False,
         ),
     ],
-    names: Names,
+    names: ResourceNameOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Grant a role by adding the ACLs that it needs. They appear in 'acl list' like any others.
@@ -157,7 +159,7 @@ async def grant(
         rules = rules_of(role, user, names.topic or (), names.group or (), names.exchange or ())
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    await _add(target, [from_rule(rule) for rule in rules], as_json=as_json)
+    await _add_rules(target, [from_rule(rule) for rule in rules], as_json=as_json)
 
 
 @app.command()
@@ -167,7 +169,7 @@ async def revoke(
     user: UserArgument,
     operations: OperationsArgument = EVERYTHING,
     *,
-    resources: Resources,
+    resources: ResourceOptions,
     denied: Annotated[bool, typer.Option("--denied", help="Remove deny rules instead of allow rules.")] = False,
     every: Annotated[bool, typer.Option("--all", help="Remove all ACLs of the user.")] = False,
     as_json: JsonOption = False,
@@ -181,7 +183,7 @@ async def revoke(
     raftmq acl revoke billing --all
     """
     words = _parse_operations(operations)
-    if every and (resources != Resources() or operations != EVERYTHING):
+    if every and (resources != ResourceOptions() or operations != EVERYTHING):
         raise typer.BadParameter(
             "cannot be combined with operations or resources: it removes all ACLs of the user", param_hint="--all"
         )
@@ -191,7 +193,7 @@ async def revoke(
         if every:
             rules = [rule for rule in (await client.admin.list_rules(user)).rules if rule.user == user]
         left = await client.admin.remove_rules(rules) if rules else ()
-    _show(left, as_json=as_json, nothing=f"{user} no longer has any ACLs for these names")
+    _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs for these names")
 
 
 @app.command("list")
@@ -207,8 +209,8 @@ async def list_rules(
     if as_json:
         output.show_json(asdict(access_rules))
         return
-    _explain(access_rules)
-    _show(access_rules.rules, as_json=False)
+    _print_enforcement_notice(access_rules)
+    _show_rules(access_rules.rules, as_json=False)
 
 
 @app.command()
@@ -222,7 +224,7 @@ async def check(
             metavar="OPERATION", help=f"The operation to check: {', '.join(OPERATIONS)}.", show_default=False
         ),
     ],
-    resources: Resources,
+    resources: ResourceOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Check whether a user is allowed to perform operations. Exits with code 1 if any of them is denied."""
@@ -238,7 +240,7 @@ async def check(
     if as_json:
         output.show_json(answers)
     else:
-        _explain(access_rules)
+        _print_enforcement_notice(access_rules)
         rows = [(a["operation"], a["resource"], a["name"], "yes" if a["allowed"] else "no") for a in answers]
         output.show(output.table("", ("operation", "resource", "name", "allowed"), rows))
     if not all(answer["allowed"] for answer in answers):
@@ -256,12 +258,12 @@ def _parse_operations(text: str) -> tuple[str, ...]:
     return words
 
 
-async def _add(target: Target, rules: Sequence[AccessRule], *, as_json: bool) -> None:
+async def _add_rules(target: Target, rules: Sequence[AccessRule], *, as_json: bool) -> None:
     async with target.client() as client:
-        _show(await client.admin.add_rules(rules), as_json=as_json)
+        _show_rules(await client.admin.add_rules(rules), as_json=as_json)
 
 
-def _explain(access_rules: AccessRules) -> None:
+def _print_enforcement_notice(access_rules: AccessRules) -> None:
     if not access_rules.are_enforced:
         output.print_notice(
             "every client that can connect has full access, because cluster.yml has no 'permissions' section"
@@ -272,7 +274,7 @@ def _explain(access_rules: AccessRules) -> None:
         )
 
 
-def _show(rules: Sequence[AccessRule], *, as_json: bool, nothing: str = "no rules") -> None:
+def _show_rules(rules: Sequence[AccessRule], *, as_json: bool, nothing: str = "no rules") -> None:
     def row(rule: AccessRule) -> tuple[str, ...]:
         return rule.user, rule.resource, rule.name, ", ".join(rule.allow) or "-", ", ".join(rule.deny) or "-"
 

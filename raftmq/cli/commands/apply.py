@@ -38,7 +38,7 @@ async def save_plan(client: Client, **change: Any) -> None:
 def show_plan(plan: Plan) -> None:
     """Print a previewed change (a plan), and the command that applies it."""
     for line in (f"plan {plan.id}: {plan.summary}", *(f"  {detail}" for detail in plan.details)):
-        output.print_notice(output.printable(line))
+        output.print_notice(output.make_printable(line))
     output.print_notice(
         f"'raftmq apply {plan.id}' runs exactly this plan; it expires in {plan.expires_in_ms // 60_000} minutes"
     )

@@ -12,8 +12,14 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.backup_location import LocalBackup, command_errors, is_bucket
-from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
+from raftmq.cli.backup_location import LocalBackup, is_bucket, translate_backup_errors
+from raftmq.cli.backup_report import (
+    format_time,
+    lost_offset_lines,
+    missing_partition_lines,
+    partial_transaction_warnings,
+    transactions_to_json,
+)
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.commands import backup_bucket
 from raftmq.cli.commands.backup_bucket import BucketOptions
@@ -62,7 +68,7 @@ async def backup(
     AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     """
     if bucket == BucketOptions() and not is_bucket(directory):
-        await _to_directory(target, Path(directory), data, as_json=as_json)
+        await _back_up_to_directory(target, Path(directory), data, as_json=as_json)
     elif data is not None:
         raise typer.BadParameter(
             "it writes a single backup to a new directory, not restore points", param_hint="--data"
@@ -71,8 +77,8 @@ async def backup(
         _expect_complete((await backup_bucket.back_up(target, directory, bucket, as_json=as_json)).manifest)
 
 
-async def _to_directory(target: Target, directory: Path, data: Path | None, *, as_json: bool) -> None:
-    with command_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
+async def _back_up_to_directory(target: Target, directory: Path, data: Path | None, *, as_json: bool) -> None:
+    with translate_backup_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.job import BackupJob
@@ -99,7 +105,11 @@ async def _to_directory(target: Target, directory: Path, data: Path | None, *, a
         output.show_json({"directory": str(directory)} | backup_to_json(manifest) | transactions_to_json(outcomes))
     else:
         output.console.print(_format_summary(manifest, directory, data), markup=False, soft_wrap=True)
-    for line in (*transaction_lines(outcomes), *missing_lines(manifest.missing), *lost_lines(manifest.lost)):
+    for line in (
+        *partial_transaction_warnings(outcomes),
+        *missing_partition_lines(manifest.missing),
+        *lost_offset_lines(manifest.lost),
+    ):
         output.print_notice(line)
     _expect_complete(manifest)
     if outcomes.partial:
@@ -112,7 +122,7 @@ async def _to_directory(target: Target, directory: Path, data: Path | None, *, a
 def _expect_complete(manifest: Manifest) -> None:
     if manifest.missing:
         raise CommandError(
-            f"the backup is incomplete: {output.plural(len(manifest.missing), 'partition')} could not be read",
+            f"the backup is incomplete: {output.format_count(len(manifest.missing), 'partition')} could not be read",
             hint="the rest is intact and can be restored; run 'raftmq cluster status' to find the cause",
         )
     if manifest.lost:
@@ -127,7 +137,7 @@ def verify(local: LocalBackup, *, as_json: bool) -> None:
     from raftmq.node.backup.backup_reader import check, open_backup
     from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
-    with command_errors(), output.notices.status(escape(f"reading {local}")) as status:
+    with translate_backup_errors(), output.notices.status(escape(f"reading {local}")) as status:
         checked = check(local.directory, lambda done: status.update(escape(f"reading {local}: {output.size(done)}")))
         outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(local.directory))
     is_sound = checked.is_sound and not outcomes.partial
@@ -142,12 +152,12 @@ def verify(local: LocalBackup, *, as_json: bool) -> None:
         described = local.to_json() | backup_to_json(checked.manifest) | transactions_to_json(outcomes)
         output.show_json({"verdict": state, **described, "partitions": partitions})
     else:
-        _show(checked, outcomes, local)
+        _show_backup_check(checked, outcomes, local)
     if not is_sound:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
+def _show_backup_check(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
     rows = [
         (
             result.held.partition.group,
@@ -165,9 +175,9 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
     for result in verdict.partitions:
         if result.problem:
             output.show(f"[red]error[/] {escape(result.problem)}")
-    for line in (*missing_lines(verdict.missing), *lost_lines(manifest.lost)):
+    for line in (*missing_partition_lines(verdict.missing), *lost_offset_lines(manifest.lost)):
         output.show(f"[red]{escape(line)}[/]")
-    for line in transaction_lines(outcomes):
+    for line in partial_transaction_warnings(outcomes):
         output.show(f"[yellow]{escape(line)}[/]")
     if verdict.is_sound and outcomes.partial:
         output.show(Text("incomplete: some transactions are partial; the rest is intact", style="bold red"))
@@ -176,7 +186,7 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
     elif verdict.is_damaged:
         output.show(Text(f"damaged: {local} cannot be restored", style="bold red"))
     else:
-        lacks = output.plural(len(verdict.missing), "partition") if verdict.missing else "some records"
+        lacks = output.format_count(len(verdict.missing), "partition") if verdict.missing else "some records"
         output.show(Text(f"incomplete: {lacks} could not be read; the rest is intact", style="bold red"))
 
 
@@ -199,8 +209,8 @@ def backup_to_json(manifest: Manifest) -> dict[str, object]:
 
 
 def _format_summary(manifest: Manifest, directory: Path, data: Path | None) -> str:
-    partitions = output.plural(len(manifest.files) - 1, "partition")
-    topics = output.plural(len({file.topic for file in manifest.files[1:]}), "topic")
+    partitions = output.format_count(len(manifest.files) - 1, "partition")
+    topics = output.format_count(len({file.topic for file in manifest.files[1:]}), "topic")
     content = f"everything acknowledged before {format_time(manifest.began_ms)}"
     if data is not None:
         content = f"the contents of {data}; other nodes may have had newer data"

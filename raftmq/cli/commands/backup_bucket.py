@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.backup_location import KeyFileOption, command_errors, open_bucket, read_key
-from raftmq.cli.backup_report import lost_lines, missing_lines
+from raftmq.cli.backup_location import KeyFileOption, open_bucket, read_encryption_key, translate_backup_errors
+from raftmq.cli.backup_report import lost_offset_lines, missing_partition_lines
 from raftmq.cli.command_runner import Target
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -86,8 +86,8 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
     address = options.metrics_address()
     if is_backup(Path(location.removeprefix("file://"))):
         raise CommandError(f"{location} holds a single backup: choose another directory", code=ExitCode.USAGE)
-    with command_errors(), ExitStack() as stack:
-        key = read_key(options.key_file)
+    with translate_backup_errors(), ExitStack() as stack:
+        key = read_encryption_key(options.key_file)
         store = open_bucket(location, create=True)
         await probe(store, write=True, must_delete=options.keep_ms is not None)
         minutes, rest_ms = divmod(options.keep_ms or 0, 60_000)
@@ -104,7 +104,7 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
                 key,
                 keep_ms=options.keep_ms or 0,
                 full_every_ms=options.full_every_ms or DAY_MS,
-                on_point=lambda taken: _report(taken, store.url, as_json=as_json),
+                on_point=lambda taken: _report_restore_point(taken, store.url, as_json=as_json),
                 on_problem=output.print_notice,
                 on_expired=lambda chain: output.print_notice(f"deleted the expired chain {store.url}/{chain}"),
                 needs_new_chain=options.full,
@@ -129,7 +129,7 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
             return await backup.run(options.every_ms)
 
 
-def _report(taken: NewRestorePoint, url: str, *, as_json: bool) -> None:
+def _report_restore_point(taken: NewRestorePoint, url: str, *, as_json: bool) -> None:
     manifest = taken.manifest
     point = taken.point
     if as_json:
@@ -147,11 +147,11 @@ def _report(taken: NewRestorePoint, url: str, *, as_json: bool) -> None:
     else:
         line = (
             f"restore point {point.id} ({'full' if point.is_full else 'incremental'}): "
-            f"{output.plural(len(manifest.files) - 1, 'partition')}, {output.size(taken.stored_bytes)} stored in "
+            f"{output.format_count(len(manifest.files) - 1, 'partition')}, {output.size(taken.stored_bytes)} stored in "
             f"{point.duration_ms / 1000:.1f} s"
         )
     print(line, flush=True)
-    for line in (*missing_lines(manifest.missing), *lost_lines(manifest.lost)):
+    for line in (*missing_partition_lines(manifest.missing), *lost_offset_lines(manifest.lost)):
         output.print_notice(line)
 
 
@@ -160,7 +160,7 @@ async def show_points(location: str, at_ms: int | None, *, as_json: bool) -> Non
     from raftmq.node.backup.bucket.layout import format_end_time
     from raftmq.node.backup.bucket.objects import list_points
 
-    with command_errors():
+    with translate_backup_errors():
         listed = await list_points(open_bucket(location))
     points = [point for point in listed if at_ms is None or point.ended_ms <= at_ms]
     if as_json:

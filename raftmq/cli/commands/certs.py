@@ -40,12 +40,12 @@ def explain_signing_errors() -> Iterator[None]:
         raise CommandError(f"{_display_path(Path(error.filename))}: {error.strerror}", code=ExitCode.USAGE) from None
 
 
-def _report(written: Iterable[Path]) -> None:
+def _report_written_files(written: Iterable[Path]) -> None:
     for file in written:
         output.print_notice(f"wrote {_display_path(file)}")
 
 
-def _report_moved(folder: CertificateDirectory) -> None:
+def _report_missing_client_files(folder: CertificateDirectory) -> None:
     for file in folder.external_client_files():
         if not file.exists():
             output.print_notice(
@@ -65,7 +65,7 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
     folder = CertificateDirectory.from_config_file(config)
     with explain_signing_errors():
         written = make(folder, days)
-    _report(written)
+    _report_written_files(written)
     if not written:
         output.print_notice("all certificates exist already; 'raftmq certs renew' issues new ones")
     if folder.config.tls is None:
@@ -92,8 +92,8 @@ def renew(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CO
     """
     folder = CertificateDirectory.from_config_file(config)
     with explain_signing_errors():
-        _report(folder.renew(folder.authority(), days))
-    _report_moved(folder)
+        _report_written_files(folder.renew(folder.authority(), days))
+    _report_missing_client_files(folder)
 
 
 @app.command()
@@ -125,7 +125,7 @@ def client(
     if out is None and re.fullmatch(r"node-\d+", name):
         raise typer.BadParameter(f"{name}.pem is reserved for a node: name another file with --out", param_hint="NAME")
     with explain_signing_errors():
-        _report([folder.issue_client(folder.authority(), name, days, out)])
+        _report_written_files([folder.issue_client(folder.authority(), name, days, out)])
 
 
 @app.command()
@@ -156,7 +156,7 @@ def authority(
                 hint="run 'raftmq certs renew' first; to lock a client out, delete its file",
                 code=ExitCode.USAGE,
             )
-        _report(folder.replace_trusted_cas(newest.certificate, issued))
+        _report_written_files(folder.replace_trusted_cas(newest.certificate, issued))
         output.print_notice(
             "Next, copy these files to the nodes and clients. They then reject certificates from any other CA"
         )
@@ -166,11 +166,11 @@ def authority(
             b"".join([made.certificate, *certificates_in(read(folder.tls.ca))]), issued
         )
         write(folder.key, made.key, secret=True)
-        _report(written)
+        _report_written_files(written)
         output.print_notice(
             f"Next, copy these files to the nodes and clients. Keep the new {_display_path(folder.key)} here"
         )
-    _report_moved(folder)
+    _report_missing_client_files(folder)
 
 
 @app.command("list")
@@ -184,7 +184,7 @@ def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAUL
             file.name,
             certificate.subject,
             f"{certificate.not_after:%Y-%m-%d %H:%M} UTC",
-            certificate.problem() or "valid",
+            certificate.validity_problem() or "valid",
         )
         for file, certificate in certificates
     ]
@@ -192,7 +192,7 @@ def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAUL
     output.show_result(
         [_certificate_to_json(file, certificate) for file, certificate in certificates], table, as_json=as_json
     )
-    if any(certificate.problem() for _, certificate in certificates):
+    if any(certificate.validity_problem() for _, certificate in certificates):
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -211,7 +211,7 @@ def _certificate_to_json(file: Path, certificate: Certificate) -> dict[str, obje
         "issuer": certificate.issuer,
         "not_before": certificate.not_before.isoformat(),
         "not_after": certificate.not_after.isoformat(),
-        "problem": certificate.problem() or None,
+        "problem": certificate.validity_problem() or None,
     }
 
 

@@ -45,14 +45,14 @@ from raftmq.testing.chaos import (
 )
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.report import junit, page, summary
-from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
+from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, RunOutcome, Verdict
 
 RUNS = Path("data/chaos")
 
 
-class ChaosExit(IntEnum):
+class ChaosExitCode(IntEnum):
     """The exit codes that are specific to chaos runs."""
 
     PASS = 0
@@ -69,7 +69,7 @@ Exit codes:
   5  INVALID: the run is inconclusive (a fault had no effect, or the load or the schedule was missed)
   6  UNAVAILABLE: this machine cannot inject the experiment's faults
 """
-_EXIT = {level: ChaosExit[level.name] for level in Level}
+_EXIT = {level: ChaosExitCode[level.name] for level in RunOutcome}
 
 JunitOption = Annotated[
     Path | None,
@@ -84,7 +84,7 @@ app = typer.Typer(
 
 
 @contextmanager
-def _usage_errors() -> Iterator[None]:
+def _translate_experiment_errors() -> Iterator[None]:
     """Report an invalid experiment as a usage error."""
     try:
         yield
@@ -134,16 +134,16 @@ def print_schema() -> None:
 
 @app.command("list")
 @exit_on_error()
-@_usage_errors()
+@_translate_experiment_errors()
 def list_experiments(as_json: JsonOption = False) -> None:
     """List the experiments by kind, with their duration and what a PASS demonstrates."""
-    experiments = [experiment.load(path) for _, path in sorted(experiment.available().items())]
+    experiments = [experiment.load(path) for _, path in sorted(experiment.available_experiments().items())]
     if as_json:
         output.show_json([listed.model_dump(mode="json") for listed in experiments])
         return
     output.show(Text(f"Run these five first: {', '.join(catalog.FIRST)}."))
     width = max(len(listed.name) for listed in experiments)
-    for kind, members in catalog.by_kind(experiments).items():
+    for kind, members in catalog.group_by_kind(experiments).items():
         table = Table(Column("EXPERIMENT", min_width=width), "SECONDS", "SHOWS", box=None, pad_edge=False)
         for listed in members:
             table.add_row(listed.name, f"{listed.duration + listed.settle:.0f}", Text(listed.shows))
@@ -208,16 +208,20 @@ def run_experiment(
     """Run an experiment on a temporary cluster, and report the verdict."""
 
     async def command() -> None:
-        plan = _plan(name, config, duration, fill, rate, tls=tls)
+        plan = _load_experiment(name, config, duration, fill, rate, tls=tls)
         if problem := proxies.why_misconfigured():
             raise CommandError(problem, code=ExitCode.USAGE)
         chosen = seed if seed is not None else random.randrange(1_000_000)
         folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
             raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
-        view = View(output.notices, f"{plan.name}: {plan.shows}")
+        view = ProgressView(output.notices, f"{plan.name}: {plan.shows}")
         settings = Settings(
-            folder, chosen, sys.executable, LocalCluster, previous_release=_release(previous_release, plan)
+            folder,
+            chosen,
+            sys.executable,
+            LocalCluster,
+            previous_release=_resolve_previous_release(previous_release, plan),
         )
         if plan.drops_packets:
             settings = replace(settings, why_no_packets=packet_filter.prepare())
@@ -230,9 +234,9 @@ def run_experiment(
             )
             raise
         page.write(folder / REPORT_FILE, plan, result, events, seed=chosen)
-        if result.level is Level.PASS and not keep_data:
-            _drop_data(folder, plan)
-        _show(result, folder, junit_file, as_json=as_json)
+        if result.level is RunOutcome.PASS and not keep_data:
+            _delete_data_directories(folder, plan)
+        _report_result(result, folder, junit_file, as_json=as_json)
 
     run(command)
 
@@ -249,7 +253,7 @@ def run_failover(
     async def command() -> None:
         if missing := proxies.why_missing():
             output.print_error(f"UNAVAILABLE: {missing}")
-            raise typer.Exit(ChaosExit.UNAVAILABLE)
+            raise typer.Exit(ChaosExitCode.UNAVAILABLE)
         folder = directory or RUNS / f"failover-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
             raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
@@ -263,11 +267,11 @@ def run_failover(
         violations = history.violations()
         is_valid = history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
         if violations:
-            result = ChaosExit.FAIL
+            result = ChaosExitCode.FAIL
         elif is_valid:
-            result = ChaosExit.PASS
+            result = ChaosExitCode.PASS
         else:
-            result = ChaosExit.INVALID
+            result = ChaosExitCode.INVALID
         output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
@@ -297,11 +301,11 @@ def run_restore(
         violations = history.violations()
         is_valid = history.committed and history.acknowledged
         if violations:
-            result = ChaosExit.FAIL
+            result = ChaosExitCode.FAIL
         elif is_valid:
-            result = ChaosExit.PASS
+            result = ChaosExitCode.PASS
         else:
-            result = ChaosExit.INVALID
+            result = ChaosExitCode.INVALID
         output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
@@ -328,11 +332,11 @@ def run_tiering(
         violations = history.violations()
         is_valid = history.was_blocked and history.produced_in_hang
         if violations:
-            result = ChaosExit.FAIL
+            result = ChaosExitCode.FAIL
         elif is_valid:
-            result = ChaosExit.PASS
+            result = ChaosExitCode.PASS
         else:
-            result = ChaosExit.INVALID
+            result = ChaosExitCode.INVALID
         output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
@@ -343,7 +347,7 @@ def _prepare_bucket_run(name: str, directory: Path | None) -> tuple[str, Path]:
     """Return SeaweedFS's program and the folder for an experiment that needs a bucket."""
     if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
         output.print_error(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
-        raise typer.Exit(ChaosExit.UNAVAILABLE)
+        raise typer.Exit(ChaosExitCode.UNAVAILABLE)
     folder = directory or RUNS / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
     if folder.exists():
         raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
@@ -368,15 +372,15 @@ def check_folder(
         raise CommandError(f"{folder} does not contain a readable chaos run: {error}", code=ExitCode.USAGE) from error
     (folder / VERDICT_FILE).write_text(json.dumps(result.as_json(), indent=1) + "\n")
     page.write(folder / REPORT_FILE, plan, result, events, seed=seed)
-    _show(result, folder, junit_file, as_json=as_json)
+    _report_result(result, folder, junit_file, as_json=as_json)
 
 
-@_usage_errors()
-def _plan(
+@_translate_experiment_errors()
+def _load_experiment(
     name: str, config: Path | None, duration: float | None, fill: str | None, rate: str | None, *, tls: bool
 ) -> Experiment:
     """Load an experiment by name or file, and apply the user's overrides."""
-    plan = experiment.load(experiment.find(name))
+    plan = experiment.load(experiment.find_experiment_file(name))
     if config is not None:
         plan = experiment.with_changes(
             plan, {"cluster": plan.cluster.from_cluster_file(load_config(config)).model_dump()}
@@ -402,7 +406,7 @@ def _plan(
     return plan
 
 
-def _release(executable: Path | None, plan: Experiment) -> Path | None:
+def _resolve_previous_release(executable: Path | None, plan: Experiment) -> Path | None:
     """Validate ``--previous-release``, and return its absolute path."""
     if executable is None:
         return None
@@ -415,7 +419,7 @@ def _release(executable: Path | None, plan: Experiment) -> Path | None:
     return executable.absolute()
 
 
-def _drop_data(folder: Path, plan: Experiment) -> None:
+def _delete_data_directories(folder: Path, plan: Experiment) -> None:
     """Delete the nodes' data directories after an experiment has passed, and keep the operation history and the
     logs.
     """
@@ -423,9 +427,9 @@ def _drop_data(folder: Path, plan: Experiment) -> None:
         shutil.rmtree(folder / name, ignore_errors=True)
 
 
-def _show(result: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:
+def _report_result(result: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:
     if junit_file is not None:
         junit.write(junit_file, result)
     output.show_result(result.as_json() | {"folder": str(folder)}, summary.render(result, folder), as_json=as_json)
-    if result.level is not Level.PASS:
+    if result.level is not RunOutcome.PASS:
         raise typer.Exit(_EXIT[result.level])

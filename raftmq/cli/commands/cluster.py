@@ -88,7 +88,7 @@ async def transfer_leader(
     output.print_text(f"transferred the leadership of {what}")
 
 
-async def _query_status(target: Target) -> status_formatting.Snapshot:
+async def _query_status(target: Target) -> status_formatting.ClusterSnapshot:
     """Query the cluster's status without first fetching topic metadata, so that this also works on an isolated node.
 
     A node that the controller's leader cannot reach does not know the topics, but still knows the other nodes. If no
@@ -102,7 +102,7 @@ async def _query_status(target: Target) -> status_formatting.Snapshot:
             return await take_snapshot(retrying_client, target.configured_node_ids)
 
 
-async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_formatting.Snapshot:
+async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_formatting.ClusterSnapshot:
     """Ask every node for its state, and merge the responses into one cluster status.
 
     `named` lists the ids of the configured nodes, which are expected to respond.
@@ -120,4 +120,4 @@ async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status_for
     old = [node for node in cluster.nodes if node.info.node_id in survey.views.keys() - unready.keys()]
     judged = await asyncio.gather(*map(judge, old))
     unready |= {node.info.node_id: why for node, why in zip(old, judged, strict=True)}
-    return status_formatting.Snapshot(cluster, survey.replicas, unready, survey)
+    return status_formatting.ClusterSnapshot(cluster, survey.replicas, unready, survey)

@@ -36,7 +36,7 @@ Begin = Callable[[Cluster], Awaitable[OperationDescription]]
 
 
 @dataclass(frozen=True)
-class Mode:
+class ExecutionOptions:
     """These options choose whether a cluster change, such as a node drain, is only validated, started, or awaited."""
 
     check: Annotated[
@@ -67,7 +67,7 @@ async def add_node(
         ),
     ] = "",
     *,
-    mode: Mode,
+    mode: ExecutionOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Add a running node ('raftmq serve') to the cluster, or return a drained node to service."""
@@ -91,7 +91,7 @@ async def add_node(
 
 
 @client_command
-async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+async def drain(target: Target, node: NodeArgument, mode: ExecutionOptions, as_json: JsonOption = False) -> None:
     """Move all replicas off a node, and remove it from the controller quorum. This also works if the node is down.
 
     A node's id covers all processes of its host. The id of an additional process drains only that process.
@@ -103,7 +103,7 @@ async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOpt
 async def remove_node(
     target: Target,
     node: NodeArgument,
-    mode: Mode,
+    mode: ExecutionOptions,
     _yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Has no effect, because this command does not ask for confirmation.")
     ] = False,
@@ -125,7 +125,7 @@ async def move_replica(
     to: Annotated[
         int, typer.Option("--to", min=1, metavar="NODE", help="The node to move the replica to.", show_default=False)
     ],
-    mode: Mode,
+    mode: ExecutionOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Move one replica of a partition to another node."""
@@ -137,7 +137,7 @@ async def move_replica(
 
 
 @client_command
-async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+async def repair_node(target: Target, node: NodeArgument, mode: ExecutionOptions, as_json: JsonOption = False) -> None:
     """Rebuild a node's replicas after it lost its disk and was restarted with an empty one."""
     await run_operation(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
 
@@ -164,11 +164,11 @@ async def give_up_lost(
     if as_json:
         output.show_json({"offsets": given_up})
     else:
-        output.print_text(f"gave up {output.plural(given_up, 'record')} of {topic}/{partition}")
+        output.print_text(f"gave up {output.format_count(given_up, 'record')} of {topic}/{partition}")
 
 
 @client_command
-async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> None:
+async def balance(target: Target, mode: ExecutionOptions, as_json: JsonOption = False) -> None:
     """Balance replicas and leaders across nodes by free disk space and load, keeping replicas in different racks.
 
     The planned moves are shown first. Run this to give a new or returning node its share.
@@ -180,7 +180,7 @@ async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> No
             earlier = "a node runs an older release that does not support balancing: upgrade all nodes first"
             raise CommandError(earlier, code=ExitCode.REFUSED) from None
     if mode.check or planned.is_over:
-        _show(planned, as_json)
+        _show_operation(planned, as_json)
         return
     if planned.plan is not None and not as_json:
         output.print_text(plan_formatting.summary(planned.plan))
@@ -218,11 +218,11 @@ async def operations(
         )
     async with target.client() as client:
         if action is not None:
-            _show(await _cancel(client, operation_id), as_json)
+            _show_operation(await _cancel(client, operation_id), as_json)
             return
         records = await client.cluster.operations()
     columns = ("#id", "what", "state", "#moves left", "waiting for, or reason")
-    output.show_list(records, columns, _row, as_json=as_json, nothing="no operations yet")
+    output.show_list(records, columns, _operation_row, as_json=as_json, nothing="no operations yet")
 
 
 async def _cancel(client: Client, operation_id: int) -> OperationDescription:
@@ -231,13 +231,13 @@ async def _cancel(client: Client, operation_id: int) -> OperationDescription:
     """
     cancelled = await client.cluster.cancel_operation(operation_id)
     try:
-        return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
+        return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_ProgressPrinter().update)
     except DeadlineExceeded:
         output.print_notice("moves in progress are still being rolled back or completed: 'raftmq cluster operations'")
         return cancelled
 
 
-async def run_operation(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
+async def run_operation(target: Target, mode: ExecutionOptions, as_json: bool, begin: Begin) -> None:
     """Start a cluster operation and, depending on `mode`, wait for it. Exits with code 1 if it is cancelled."""
     async with target.client() as client:
         operation = await begin(client.cluster)
@@ -246,13 +246,15 @@ async def run_operation(target: Target, mode: Mode, as_json: bool, begin: Begin)
             output.print_notice(
                 f"{_format_operation(operation)}; press Ctrl-C to stop waiting, or run {cancel} to cancel the operation"
             )
-            operation = await client.cluster.wait(operation.operation_id, timeout_ms=WAIT_MS, told=_Progress().update)
-    _show(operation, as_json)
+            operation = await client.cluster.wait(
+                operation.operation_id, timeout_ms=WAIT_MS, told=_ProgressPrinter().update
+            )
+    _show_operation(operation, as_json)
     if operation.state == "cancelled":
         raise CommandError(f"operation {operation.operation_id} was cancelled", code=ExitCode.FAILED)
 
 
-def _show(operation: OperationDescription, as_json: bool) -> None:
+def _show_operation(operation: OperationDescription, as_json: bool) -> None:
     if as_json:
         output.show_json(asdict(operation))
     elif operation.is_over and not operation.operation_id:
@@ -273,19 +275,19 @@ def _show_plan(operation: OperationDescription) -> None:
         output.print_text(more)
 
 
-class _Progress:
+class _ProgressPrinter:
     """Prints what a cluster operation is waiting for, whenever that or the number of replicas left to move changes."""
 
     def __init__(self) -> None:
-        self._printed: tuple[int, str] | None = None
+        self._last_printed: tuple[int, str] | None = None
 
     def update(self, operation: OperationDescription) -> None:
         state = operation.moves_left, operation.reason
-        if state != self._printed and operation.reason and not operation.is_over:
+        if state != self._last_printed and operation.reason and not operation.is_over:
             done = operation.moves - operation.moves_left
             moved = f"{done} of {operation.moves} replicas moved; " if operation.moves else ""
             output.print_notice(f"{moved}{operation.reason}")
-        self._printed = state
+        self._last_printed = state
 
 
 def _describe_operation(operation: OperationDescription) -> str:
@@ -302,7 +304,7 @@ def _format_operation(operation: OperationDescription) -> str:
     return f"operation {operation.operation_id}: {_describe_operation(operation)}: {operation.state}"
 
 
-def _row(operation: OperationDescription) -> tuple[object, ...]:
+def _operation_row(operation: OperationDescription) -> tuple[object, ...]:
     # A cancelled operation has no moves left; its reason says how many were done.
     is_counted = operation.moves and operation.state != "cancelled"
     left = f"{operation.moves_left} of {operation.moves}" if is_counted else "-"
@@ -331,7 +333,7 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
     (standing,) = seen
     hold = standing.hold
     if hold is None:
-        output.print_text(_no_hold_message(standing))
+        output.print_text(_version_status_message(standing))
         raise typer.Exit(ExitCode.FAILED if standing.behind or standing.unheard else ExitCode.OK)
     output.print_text("\n".join(new_features(standing.version, hold.version)))
     if hold.away:
@@ -388,7 +390,7 @@ def _require_version(cluster: ClusterDescription) -> ClusterVersion:
     return cluster.version
 
 
-def _no_hold_message(standing: ClusterVersion) -> str:
+def _version_status_message(standing: ClusterVersion) -> str:
     if standing.behind:
         waits = f"version {standing.newest} requires {format_nodes(standing.behind)} to be upgraded or removed first"
     elif standing.unheard:
@@ -454,7 +456,7 @@ async def recover(
 def _recovery_plan_lines(plan: RecoveryPlan) -> Iterable[object]:
     yield f"A majority of the replicas is lost for {_format_groups(plan)}. Nothing has been changed yet."
     yield ""
-    yield output.table("", COLUMNS, (_group_row(group) for group in plan.groups))
+    yield output.table("", COLUMNS, (_group_recovery_row(group) for group in plan.groups))
     yield ""
     lost = output.format_nodes(disk.node_id for disk in plan.given_up)
     if plan.given_up:
@@ -470,8 +472,8 @@ def _recovery_plan_lines(plan: RecoveryPlan) -> Iterable[object]:
             yield f"Node {node} has a damaged copy of {_name(group)}, which will be deleted."
             if end > group.log_end_offset:
                 yield (
-                    f"  It has {output.plural(end - group.log_end_offset, 'record')} that the recovery loses, up to "
-                    f"offset {end - 1}. If its files can be put back, do that instead, and restart the node."
+                    f"  It has {output.format_count(end - group.log_end_offset, 'record')} that the recovery loses, up "
+                    f"to offset {end - 1}. If its files can be put back, do that instead, and restart the node."
                 )
     yield f"To proceed, run 'raftmq cluster recover --confirm {plan.plan_id}'"
 
@@ -487,14 +489,14 @@ def _recovery_result_lines(plan: RecoveryPlan) -> Iterable[object]:
 def _format_groups(plan: RecoveryPlan) -> str:
     partitions = sum(bool(group.topic) for group in plan.groups)
     parts = ["the metadata"] if partitions < len(plan.groups) else []
-    return " and ".join([*parts, *([output.plural(partitions, "partition")] if partitions else [])])
+    return " and ".join([*parts, *([output.format_count(partitions, "partition")] if partitions else [])])
 
 
 def _name(group: GroupRecovery) -> str:
     return f"{group.topic}/{group.partition}" if group.topic else "metadata"
 
 
-def _group_row(group: GroupRecovery) -> tuple[str, ...]:
+def _group_recovery_row(group: GroupRecovery) -> tuple[str, ...]:
     newest = group.newest_entry_ms
     uncommitted = group.log_end_offset - group.high_watermark
     return (
@@ -503,6 +505,6 @@ def _group_row(group: GroupRecovery) -> tuple[str, ...]:
         ", ".join(map(str, group.left)) or "-",
         ", ".join(map(str, group.lost)) or "-",
         f"records before offset {group.high_watermark}" if group.topic and group.high_watermark else "-",
-        output.plural(uncommitted, "record") if uncommitted else "-",
+        output.format_count(uncommitted, "record") if uncommitted else "-",
         "-" if newest is None else datetime.fromtimestamp(newest / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
     )

@@ -43,11 +43,11 @@ def check_file(file: FileArgument = DEFAULT_CONFIG, as_json: JsonOption = False)
     else:
         for finding in findings:
             output.show(_format_finding(file, finding))
-        warnings = f", with {output.plural(len(findings), 'warning')}" if findings else ""
+        warnings = f", with {output.format_count(len(findings), 'warning')}" if findings else ""
         if config is not None:
-            output.show(f"{escape(str(file))} can be used: {output.plural(len(config.nodes), 'node')}{warnings}")
+            output.show(f"{escape(str(file))} can be used: {output.format_count(len(config.nodes), 'node')}{warnings}")
         else:
-            output.show(f"{escape(str(file))} cannot be used: {output.plural(len(findings), 'error')}")
+            output.show(f"{escape(str(file))} cannot be used: {output.format_count(len(findings), 'error')}")
     if config is None:
         raise typer.Exit(ExitCode.USAGE)
 

@@ -13,15 +13,15 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, run
-from raftmq.cli.commands.chaos import RUNS, ChaosExit
+from raftmq.cli.commands.chaos import RUNS, ChaosExitCode
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.chaos.engine import Settings
-from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.verdict import Level, Verdict
+from raftmq.testing.chaos.live_view import ProgressView
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict
 from raftmq.testing.conformance import suite
 
-_WORST_FIRST = (Level.FAIL, Level.INVALID, Level.UNAVAILABLE, Level.PASS)
+_WORST_FIRST = (RunOutcome.FAIL, RunOutcome.INVALID, RunOutcome.UNAVAILABLE, RunOutcome.PASS)
 
 
 def conformance(
@@ -55,8 +55,10 @@ def conformance(
 
     async def command() -> None:
         folder = directory or RUNS / f"conformance-{datetime.now():%Y%m%d-%H%M%S}"
-        _check_usage(program, names or [], folder)
-        verdicts = [await _run_one(name, program, folder / name) for name in dict.fromkeys(names or suite.EXPERIMENTS)]
+        _check_arguments(program, names or [], folder)
+        verdicts = [
+            await _run_experiment(name, program, folder / name) for name in dict.fromkeys(names or suite.EXPERIMENTS)
+        ]
         level = min((verdict.level for verdict in verdicts), key=_WORST_FIRST.index)
         if as_json:
             results = [verdict.as_json() for verdict in verdicts]
@@ -65,12 +67,12 @@ def conformance(
             for verdict in verdicts:
                 output.print_text("\n  ".join([f"{verdict.level.value} {verdict.experiment}", *verdict.reasons]))
             output.print_text(f"{level.value}: the reports and logs are in {folder}")
-        raise typer.Exit(ChaosExit[level.name])
+        raise typer.Exit(ChaosExitCode[level.name])
 
     run(command)
 
 
-def _check_usage(program: list[str], names: list[str], folder: Path) -> None:
+def _check_arguments(program: list[str], names: list[str], folder: Path) -> None:
     if unknown := [name for name in names if name not in suite.EXPERIMENTS]:
         hint = f"choose from {', '.join(suite.EXPERIMENTS)}"
         raise CommandError(f"the suite has no experiment '{unknown[0]}'", hint=hint, code=ExitCode.USAGE)
@@ -80,13 +82,13 @@ def _check_usage(program: list[str], names: list[str], folder: Path) -> None:
         raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
 
 
-async def _run_one(name: str, program: list[str], folder: Path) -> Verdict:
+async def _run_experiment(name: str, program: list[str], folder: Path) -> Verdict:
     experiment = suite.load(name, program, Path.cwd())
-    view = View(output.notices, f"{name}: {experiment.shows}")
+    view = ProgressView(output.notices, f"{name}: {experiment.shows}")
     with view.show_live():
         verdict = await suite.run(
             experiment, Settings(folder, random.randrange(10**6), sys.executable, LocalCluster), view
         )
-    for node in range(1, experiment.cluster.nodes + 1) if verdict.level is Level.PASS else ():
+    for node in range(1, experiment.cluster.nodes + 1) if verdict.level is RunOutcome.PASS else ():
         shutil.rmtree(folder / f"n{node}", ignore_errors=True)
     return verdict

@@ -9,7 +9,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.client.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
-from raftmq.health.assessment import format_duration, name_nodes
+from raftmq.health.assessment import format_duration, format_node_list
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
 
@@ -41,11 +41,13 @@ async def list_connections(
         listing = await client.connections.list(
             protocol=protocol, topic=topic, group=group, containing=text, limit=limit
         )
-    output.show_list(listing.connections, _COLUMNS, _row, as_json=as_json, nothing="no connections")
+    output.show_list(listing.connections, _COLUMNS, _connection_row, as_json=as_json, nothing="no connections")
     if more := listing.total - len(listing.connections):
         output.print_notice(f"{more:,} more are not shown: use --max or a filter")
     if listing.unreachable_nodes:
-        output.print_notice(f"no response from {name_nodes(listing.unreachable_nodes)}, so the list may be incomplete")
+        output.print_notice(
+            f"no response from {format_node_list(listing.unreachable_nodes)}, so the list may be incomplete"
+        )
 
 
 @app.command()
@@ -74,16 +76,16 @@ def close(
     return work()
 
 
-def _row(connection: ConnectionDescription) -> tuple[object, ...]:
+def _connection_row(connection: ConnectionDescription) -> tuple[object, ...]:
     consumed = list(dict.fromkeys(map(_format_consumer_source, connection.consumers)))
     more = f" and {len(consumed) - CONSUMERS_SHOWN} more" * (len(consumed) > CONSUMERS_SHOWN)
     return (
         connection.id,
         connection.protocol,
         connection.address,
-        output.printable(connection.user) or "-",
-        output.printable(connection.client_name[:40]) or "-",
-        output.printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
+        output.make_printable(connection.user) or "-",
+        output.make_printable(connection.client_name[:40]) or "-",
+        output.make_printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
         f"{connection.unacknowledged:,}",
         format_duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
         f"{connection.published_per_s:,.0f}",

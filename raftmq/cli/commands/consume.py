@@ -18,8 +18,14 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import PartitionsOption, RetryNotifier, Target, client_command, stop_on_broken_pipe
 from raftmq.cli.input.record_parser import parse_separator
-from raftmq.cli.offset_options import Position, check_reached, cluster_time, explain_out_of_range, start_of
-from raftmq.cli.stdout_pipe import write_taken
+from raftmq.cli.offset_options import (
+    Position,
+    check_offset_not_past_end,
+    cluster_time,
+    explain_out_of_range,
+    parse_start_position,
+)
+from raftmq.cli.stdout_pipe import write_and_wait_for_reader
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client.groups import AssignorName, GroupOptions
@@ -135,27 +141,29 @@ async def consume(
     Without --follow, the command stops at the records that existed when it started. Records are ordered within each
     partition.
     """
-    begin = start_of(start, datetime.now(UTC))
+    begin = parse_start_position(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
-    line = _json_line if as_json or form == "json" else _text_line(parse_separator(key_separator))
-    printer = _Printer(line, maximum, write_taken if member.group else _write)
+    line = _json_line if as_json or form == "json" else _text_line_formatter(parse_separator(key_separator))
+    printer = _Printer(line, maximum, write_and_wait_for_reader if member.group else _write_to_stdout)
     try:
         async with target.client(RetryNotifier(", ".join(names), reads=True)) as client:
             if member.group:
                 consumer: Consumer | GroupConsumer = member.consumer(client, names, begin, rack)
             else:
                 until: Literal["high_watermark"] | None = None if follow else "high_watermark"
-                position = start_of(start, cluster_time(client))
+                position = parse_start_position(start, cluster_time(client))
                 consumer = client.consumer(names[0], partitions=partition, start=position, until=until, rack=rack)
-            async with _committed_notice(client, member), consumer, stop_on_broken_pipe():
+            async with _report_commits_on_broken_pipe(client, member), consumer, stop_on_broken_pipe():
                 await printer.run(consumer)
             if not printer.printed:
-                await check_reached(client, names[0], begin, partition, "--from")
+                await check_offset_not_past_end(client, names[0], begin, partition, "--from")
     except OffsetOutOfRange as error:
         raise explain_out_of_range(error, begin, names, member.group) from error
     finally:
-        if member.commit == "manual" and printer.positions:
-            output.print_notice(f"not committed yet: raftmq group commit {quote(member.group)} {printer.positions}")
+        if member.commit == "manual" and printer.next_offsets_text:
+            output.print_notice(
+                f"not committed yet: raftmq group commit {quote(member.group)} {printer.next_offsets_text}"
+            )
     if not printer.printed and output.notices.is_terminal:
         output.print_notice("no records found; use --follow to wait for new ones")
 
@@ -177,7 +185,7 @@ def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
 
 
 @asynccontextmanager
-async def _committed_notice(client: Client, member: GroupMemberOptions) -> AsyncIterator[None]:
+async def _report_commits_on_broken_pipe(client: Client, member: GroupMemberOptions) -> AsyncIterator[None]:
     """Print the consumer group's committed offsets if the output pipe is closed early.
 
     A reader such as `head` may consume more records than it shows, so the user needs to know where the group resumes.
@@ -199,7 +207,7 @@ async def _committed_notice(client: Client, member: GroupMemberOptions) -> Async
         raise
 
 
-async def _write(lines: bytes) -> None:
+async def _write_to_stdout(lines: bytes) -> None:
     sys.stdout.buffer.write(lines)
     sys.stdout.buffer.flush()
 
@@ -233,12 +241,12 @@ class _Printer:
                 return
 
     @property
-    def positions(self) -> str:
+    def next_offsets_text(self) -> str:
         """The next offsets in the syntax of 'raftmq group commit', or "" if nothing was printed."""
         return " ".join(f"{topic}/{partition}={offset}" for (topic, partition), offset in sorted(self.next.items()))
 
 
-def _text_line(separator: bytes) -> Callable[[ConsumedRecord], bytes]:
+def _text_line_formatter(separator: bytes) -> Callable[[ConsumedRecord], bytes]:
     def line(record: ConsumedRecord) -> bytes:
         key = record.key + separator if separator and record.key is not None else b""
         return key + (record.value or b"") + b"\n"

@@ -12,12 +12,12 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.rpc_methods import DESCRIBE_CLUSTER
 from raftmq.core.metadata.feature_gates import NEW_CLUSTER
 from raftmq.errors import PermissionDenied
-from raftmq.server.definitions.apply import State, apply_resources
+from raftmq.server.definitions.apply import ResourceState, apply_resources
 from raftmq.server.definitions.resource_loader import load_resources
 from raftmq.v1 import cluster_pb2
 
@@ -25,11 +25,11 @@ app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs tha
 
 
 @app.callback()
-def _group() -> None:
+def _keep_as_command_group() -> None:
     """Make Typer treat 'apply' as a subcommand, even though it is the only one."""
 
 
-class _Calls(ClientPart):
+class _AdminRpcCaller(AdminApiBase):
     async def call(self, method: AnyMethod, request: Any) -> Any:
         return await (self._read if method.reads else self._write)(method, request, DEFAULT_TIMEOUT_MS)
 
@@ -62,7 +62,7 @@ async def apply(
     """
     resources = load_resources(file)
     async with target.client() as client:
-        call = _Calls(client._router).call
+        call = _AdminRpcCaller(client._router).call
         version = NEW_CLUSTER
         with suppress(PermissionDenied):  # Then queues get the newest settings, which an older cluster rejects.
             request = cluster_pb2.DescribeClusterRequest(without_topics=True)
@@ -76,13 +76,17 @@ async def apply(
         output.show_json(rows)
     else:
         for row in rows:
-            if row["state"] != State.UNCHANGED.value:
+            if row["state"] != ResourceState.UNCHANGED.value:
                 output.print_text(f"{row['state']:<9} {row['resource']}{row['detail'] and ': '}{row['detail']}")
         output.print_notice(
             ", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty"
         )
-    if counts[State.DIFFERENT] or counts[State.FAILED]:
-        hint = "'raftmq topic alter' and 'raftmq queue set' change existing settings" if counts[State.DIFFERENT] else ""
+    if counts[ResourceState.DIFFERENT] or counts[ResourceState.FAILED]:
+        hint = (
+            "'raftmq topic alter' and 'raftmq queue set' change existing settings"
+            if counts[ResourceState.DIFFERENT]
+            else ""
+        )
         raise CommandError(
             "some definitions in the file differ from the cluster's, or could not be created",
             hint=hint,

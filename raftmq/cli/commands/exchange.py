@@ -117,17 +117,17 @@ async def delete(
 @client_command
 async def bind(target: Target, name: ExchangeArgument, binding: BindingOptions, as_json: JsonOption = False) -> None:
     """Bind a topic or another exchange to an exchange. An empty header value matches any value."""
-    await _change(target, name, binding, as_json, ends=False)
+    await _bind_or_unbind(target, name, binding, as_json, ends=False)
 
 
 @app.command()
 @client_command
 async def unbind(target: Target, name: ExchangeArgument, binding: BindingOptions, as_json: JsonOption = False) -> None:
     """Remove a binding. Give the same options as for 'bind'; the label is optional."""
-    await _change(target, name, binding, as_json, ends=True)
+    await _bind_or_unbind(target, name, binding, as_json, ends=True)
 
 
-async def _change(target: Target, name: str, binding: BindingOptions, as_json: bool, *, ends: bool) -> None:
+async def _bind_or_unbind(target: Target, name: str, binding: BindingOptions, as_json: bool, *, ends: bool) -> None:
     headers = parse_headers(binding.header)
     async with target.client() as client:
         change = client.exchanges.unbind if ends else client.exchanges.bind
@@ -176,7 +176,7 @@ def _show_bindings(exchanges: Sequence[ExchangeDescription]) -> None:
     rows = [
         (exchange.name, exchange.kind, exchange.alternate, *row)
         for exchange in exchanges
-        for row in ([_row(binding) for binding in exchange.bindings] or [("", "")])
+        for row in ([_binding_row(binding) for binding in exchange.bindings] or [("", "")])
     ]
     output.show(output.table("", ("exchange", "type", "alternate", "matches", "destination"), rows))
 
@@ -209,7 +209,7 @@ def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> Non
     output.show_result(_to_json_value(asdict(exchange)), message, as_json=as_json)
 
 
-def _row(binding: BindingDescription) -> tuple[str, str]:
+def _binding_row(binding: BindingDescription) -> tuple[str, str]:
     """Return a binding's table row: the routing key or headers that it matches, and its destination."""
     headers = ", ".join(f"{name}={format_header_value(value)}" for name, value in binding.headers)
     fits = f"{binding.match} of {headers}" if headers else binding.routing_key
@@ -220,7 +220,7 @@ def _format_route(route: RouteDescription) -> str:
     lines = []
     for step in route.steps:
         lines.append(f"exchange {step.exchange}")
-        for fits, leads_to in map(_row, step.bindings):
+        for fits, leads_to in map(_binding_row, step.bindings):
             lines.append(f"  {fits or '(everything)'} -> {leads_to}")
         if step.alternate:
             lines.append(f"  no binding matches -> alternate exchange {step.alternate}")

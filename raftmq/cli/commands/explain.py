@@ -11,7 +11,7 @@ import typer
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import topic_of
+from raftmq.cli.amqp_formatting import queue_topic_name
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.client.monitoring import Explanation, Monitoring, NextStep, RecordTrace
@@ -28,7 +28,7 @@ PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0, he
 _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 
 
-async def _explain(
+async def _print_diagnosis(
     target: Target,
     as_json: bool,
     ask: Callable[[Monitoring], Awaitable[Explanation]],
@@ -66,7 +66,7 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
             snapshot = await take_snapshot(client, target.configured_node_ids)
     except RaftmqError:
         return None
-    explanation = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
+    explanation = explain_subject(snapshot, subject) if snapshot.unrelayed_broken_links(snapshot.node_views) else None
     if explanation is None or explanation.level.value == "healthy":
         return None
     link_runbook(explanation)
@@ -78,7 +78,7 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
 @client_command
 async def explain_cluster(target: Target, as_json: JsonOption = False) -> None:
     """Explain the state of the cluster as a whole."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_cluster(), "cluster")
+    await _print_diagnosis(target, as_json, lambda monitoring: monitoring.explain_cluster(), "cluster")
 
 
 @app.command("partition")
@@ -87,7 +87,7 @@ async def explain_partition(
     target: Target, topic: TopicArgument, partition: PartitionArgument, as_json: JsonOption = False
 ) -> None:
     """Explain whether a partition accepts records, and if not, why."""
-    await _explain(
+    await _print_diagnosis(
         target, as_json, lambda monitoring: monitoring.explain_partition(topic, partition), (topic, partition)
     )
 
@@ -100,7 +100,7 @@ async def explain_group(
     as_json: JsonOption = False,
 ) -> None:
     """Explain why a consumer group is lagging."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_group(group))
+    await _print_diagnosis(target, as_json, lambda monitoring: monitoring.explain_group(group))
 
 
 @app.command("queue")
@@ -114,7 +114,9 @@ async def explain_queue(
     as_json: JsonOption = False,
 ) -> None:
     """Explain why messages are waiting in a work queue (queue group)."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_queue(topic_of(topic, group), group))
+    await _print_diagnosis(
+        target, as_json, lambda monitoring: monitoring.explain_queue(queue_topic_name(topic, group), group)
+    )
 
 
 @app.command("node")
@@ -125,7 +127,7 @@ async def explain_node(
     as_json: JsonOption = False,
 ) -> None:
     """Explain what is wrong with a node."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_node(node), node)
+    await _print_diagnosis(target, as_json, lambda monitoring: monitoring.explain_node(node), node)
 
 
 @app.command("operation")
@@ -143,7 +145,7 @@ async def explain_operation(
     as_json: JsonOption = False,
 ) -> None:
     """Explain what a cluster operation, such as a node drain, is waiting for."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_operation(operation))
+    await _print_diagnosis(target, as_json, lambda monitoring: monitoring.explain_operation(operation))
 
 
 @app.command("record")

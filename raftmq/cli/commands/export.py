@@ -17,9 +17,15 @@ from raftmq.cli.backup_location import (
     KeyFileOption,
     PointOption,
     ScratchOption,
-    command_errors,
+    translate_backup_errors,
 )
-from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
+from raftmq.cli.backup_report import (
+    format_time,
+    lost_offset_lines,
+    missing_partition_lines,
+    partial_transaction_warnings,
+    transactions_to_json,
+)
 from raftmq.cli.command_runner import JsonOption, TopicArgument, exit_on_error
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
@@ -56,7 +62,7 @@ def export(
         raise CommandError(f"there is no directory {file.parent}", code=ExitCode.USAGE)
     with (
         BackupLocation(backup, at, point, key_file, scratch).open_directory([topic]) as local,
-        command_errors(),
+        translate_backup_errors(),
         output.notices.status(escape(f"reading {local}")) as status,
     ):
         opened = open_backup(local.directory)
@@ -76,10 +82,16 @@ def export(
         )
     else:
         output.print_text(
-            f"exported {output.plural(done.records, 'record')} to {file}, as of {format_time(opened.manifest.began_ms)}"
+            f"exported {output.format_count(done.records, 'record')} to {file}, as of "
+            f"{format_time(opened.manifest.began_ms)}"
         )
     skipped = [f"skipped: the malformed batch at offset {at} of partition {number}" for number, at in done.malformed]
-    for line in (*transaction_lines(done.outcomes), *missing_lines(done.missing), *lost_lines(lost), *skipped):
+    for line in (
+        *partial_transaction_warnings(done.outcomes),
+        *missing_partition_lines(done.missing),
+        *lost_offset_lines(lost),
+        *skipped,
+    ):
         output.print_notice(line)
     if done.missing or done.malformed or lost:
         raise CommandError(f"{file} lacks some records of {topic}")

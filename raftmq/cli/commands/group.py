@@ -13,7 +13,7 @@ from rich.console import RenderableType
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
 from raftmq.cli.commands.apply import save_plan
-from raftmq.cli.offset_options import check_reached, cluster_time, start_of
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
 from raftmq.cli.time_options import format_timestamp
 from raftmq.client.groups import GroupDescription, GroupSummary
 from raftmq.errors import InvalidArgument
@@ -49,10 +49,10 @@ async def describe(target: Target, group: GroupArgument, as_json: JsonOption = F
     """Show a consumer group's members, assignments, committed offsets, and lag in records and in time."""
     async with target.lookup_client() as client:
         described = await client.groups.describe(group)
-    output.show_result(asdict(described), _tables(described), as_json=as_json)
+    output.show_result(asdict(described), _description_tables(described), as_json=as_json)
 
 
-def _tables(described: GroupDescription) -> RenderableType:
+def _description_tables(described: GroupDescription) -> RenderableType:
     members = [
         (
             entry.member_id,
@@ -84,7 +84,7 @@ def _tables(described: GroupDescription) -> RenderableType:
         behind += f", not counting {unknown} partition{'' if unknown == 1 else 's'} whose leader does not answer"
     of_members = ("member", "instance", "client", "rack", "#partitions", "#giving up", "#heard")
     columns = ("partition", "#committed", "#end", "#lag", "#lag time", "member", "committed at", "metadata")
-    return output.stack(
+    return output.stack_vertically(
         f"{behind}; epoch {described.epoch}, assignor {described.assignor}, coordinated by node {coordinator}",
         output.table("", of_members, members) if members else "no members",
         output.table("", columns, partitions),
@@ -173,17 +173,23 @@ async def reset(
     if bool(to) == (shift is not None):
         raise typer.BadParameter("give either --to or --shift", param_hint="--to")
     if to:
-        start_of(to, datetime.now(UTC), "--to")  # validate the position before contacting the cluster
+        parse_start_position(to, datetime.now(UTC), "--to")  # validate the position before contacting the cluster
     async with target.client() as client:
-        position = start_of(to, cluster_time(client)) if to else None
-        await check_reached(client, topic, position, partition, "--to")
+        position = parse_start_position(to, cluster_time(client)) if to else None
+        await check_offset_not_past_end(client, topic, position, partition, "--to")
         offsets = await client.groups.reset(
             group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
         )
         if dry_run:
             chosen = {"topic": topic, "partitions": partition}
             await save_plan(
-                client, reset_offsets={"group": group, "topic": chosen, "metadata": metadata, **_to(position, shift)}
+                client,
+                reset_offsets={
+                    "group": group,
+                    "topic": chosen,
+                    "metadata": metadata,
+                    **_reset_target_field(position, shift),
+                },
             )
     rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
     table = output.table("", ("partition", "#before", "#after"), rows)
@@ -192,7 +198,7 @@ async def reset(
         output.print_notice("nothing was changed")
 
 
-def _to(position: object, shift: int | None) -> dict[str, object]:
+def _reset_target_field(position: object, shift: int | None) -> dict[str, object]:
     """Convert the target of an offset reset (a keyword, offset, time or shift) to a field of the API request."""
     if isinstance(position, str):
         return {position: True}

@@ -87,7 +87,7 @@ def init(
         if tls:
             with certs.explain_signing_errors():
                 make(CertificateDirectory.from_config_file(file))
-        _say_what_is_next(file, layout, made)
+        _print_next_steps(file, layout, made)
 
 
 def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig:
@@ -135,13 +135,13 @@ PROGRAMS = (
 )
 
 
-def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
+def _print_next_steps(file: Path, layout: Layout, made: ClusterConfig) -> None:
     option = "" if file == DEFAULT_CONFIG else f" --config {shlex.quote(str(file))}"
-    count = output.plural(len(made.nodes), "node")
+    count = output.format_count(len(made.nodes), "node")
     if layout.is_local:
         output.print_notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
         addresses = [address for node in made.nodes for address in made.node(node.id).bind_addresses]
-        if taken := [address for address in addresses if process_lookup.bind_problem(address)]:
+        if taken := [address for address in addresses if process_lookup.bind_failure_reason(address)]:
             output.print_notice(
                 f"{taken[0]} is already in use: stop the process that listens there, or choose other ports with "
                 "--first-port"

@@ -66,7 +66,7 @@ class LogFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._position = 0
-        self._timestamp = b""
+        self._last_timestamp = b""
 
     def new_lines(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield each complete new line with its timestamp. A line without one gets that of the previous line."""
@@ -81,5 +81,5 @@ class LogFile:
                     return
                 self._position += len(line)
                 if match := _TIMESTAMP.match(line):
-                    self._timestamp = match[1]
-                yield self._timestamp, line
+                    self._last_timestamp = match[1]
+                yield self._last_timestamp, line

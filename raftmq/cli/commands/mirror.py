@@ -25,11 +25,11 @@ from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.promotion import (
-    Confirmation,
+    MirrorWaitResult,
     TopicStatus,
     describe_topics,
     findings_of,
-    is_compared,
+    has_comparison,
     wait_for_mirror,
 )
 from raftmq.mirror.runner import Mirror, MirrorOptions
@@ -48,19 +48,19 @@ LOG_PROGRESS_S = 10.0
 REPEAT_WARNING_S = 300.0
 
 
-class Warnings:
+class WarningPrinter:
     """Prints the mirror's warnings, and repeats each at most every few minutes."""
 
     def __init__(self) -> None:
         self._printed: set[str] = set()
-        self._until = 0.0
+        self._suppress_repeats_until = 0.0
 
     def __call__(self, text: str) -> None:
-        if time.monotonic() > self._until:
-            self._printed, self._until = set(), time.monotonic() + REPEAT_WARNING_S
+        if time.monotonic() > self._suppress_repeats_until:
+            self._printed, self._suppress_repeats_until = set(), time.monotonic() + REPEAT_WARNING_S
         if text not in self._printed:
             self._printed.add(text)
-            output.print_notice(output.printable(text))
+            output.print_notice(output.make_printable(text))
 
 
 @app.command("run")
@@ -109,7 +109,7 @@ async def run_mirror(
     if include and not (source.from_raftmq and set(include) <= set(OPTIONS)):
         raise CommandError(f"--include needs --from-raftmq, and one of {', '.join(OPTIONS)}", code=ExitCode.USAGE)
     options = MirrorOptions(topics, exclude or (), replicas, interval, skip_deleted, include or ())
-    warn = Warnings()
+    warn = WarningPrinter()
     try:
         async with target.client() as client, source.connect(warn) as connected:
             mirror = Mirror(connected, client, options, warn)
@@ -145,14 +145,16 @@ async def _show_progress(mirror: Mirror) -> None:
             rate = max(0, copied - before) / (now_s - before_s)
             before = copied
             before_s = now_s
-            summary = f"{output.plural(len(rows), 'topic')}: {copied:,} records copied, {rate:,.0f}/s, lag {lag:,}"
+            summary = (
+                f"{output.format_count(len(rows), 'topic')}: {copied:,} records copied, {rate:,.0f}/s, lag {lag:,}"
+            )
             if live is None:
                 output.print_text(summary)
                 continue
             worst = sorted(rows, key=lambda row: (-row[3], row[0]))[:ROWS_SHOWN]
             cells = [(name, *(f"{number:,}" for number in numbers)) for name, *numbers in worst]
             table = output.table("", ("topic", "#partitions", "#records copied", "#lag"), cells)
-            live.update(output.stack(table, summary), refresh=True)
+            live.update(output.stack_vertically(table, summary), refresh=True)
 
 
 @contextmanager
@@ -188,7 +190,7 @@ async def status(
     output.show_list(mirrored_topics, columns, row, as_json=as_json, nothing="no mirrored topics")
     if differences := sum(not finding.is_limit for finding in findings_of(mirrored_topics, topics or ["*"])):
         output.print_notice(
-            f"the mirror has reported {output.plural(differences, 'difference')}: see 'raftmq mirror verify'"
+            f"the mirror has reported {output.format_count(differences, 'difference')}: see 'raftmq mirror verify'"
         )
 
 
@@ -210,7 +212,7 @@ AcceptOption = Annotated[
 ]
 
 
-async def _compare(
+async def _wait_for_comparison(
     client: Client,
     patterns: Sequence[str],
     accept: Sequence[str],
@@ -228,7 +230,7 @@ async def _compare(
     if not names:
         raise CommandError("this cluster has no mirrored topics", hint="'raftmq mirror run' creates them")
     if wait_s is None:
-        confirmation = Confirmation(await describe_topics(destination, names, last_known=True), False, [])
+        confirmation = MirrorWaitResult(await describe_topics(destination, names, last_known=True), False, [])
     else:
         confirmation = await wait_for_mirror(destination, names, wait_s, is_source_live=is_source_live)
     findings = findings_of(confirmation.topics, patterns or ["*"])
@@ -262,17 +264,19 @@ async def verify(
     does not catch up in time, and 3 if no mirror has compared the topics.
     """
     async with target.client() as client:
-        verdict = await _compare(client, topics or (), accept or (), wait, is_source_live=True)
+        verdict = await _wait_for_comparison(client, topics or (), accept or (), wait, is_source_live=True)
     output.show_result(verdict.to_json(), verdict.render(), as_json=as_json)
-    if verdict.confirmation.silent or not is_compared(verdict.confirmation.topics):
+    if verdict.confirmation.silent or not has_comparison(verdict.confirmation.topics):
         raise CommandError(
-            f"no running mirror has compared the topics{verdict.silent_topics()}",
+            f"no running mirror has compared the topics{verdict.format_unreported_topics()}",
             hint="check that 'raftmq mirror run' is running and reaches its source, and that it and this cluster are "
             "up to date",
             code=ExitCode.UNAVAILABLE,
         )
     if verdict.unaccepted_differences:
-        raise CommandError(verdict.format_summary(), hint=f"correct that, or ignore it with {verdict.accept_options()}")
+        raise CommandError(
+            verdict.format_summary(), hint=f"correct that, or ignore it with {verdict.format_accept_flags()}"
+        )
     if not verdict.confirmation.is_confirmed:
         raise CommandError(
             f"the mirror has not caught up within {wait:g} s", hint="'raftmq mirror status' shows its lag"
@@ -310,7 +314,7 @@ def promote(
 
     async def plan() -> None:
         async with target.client() as client:
-            verdict = await _compare(client, topics, accept or (), None if force or dry_run else wait)
+            verdict = await _wait_for_comparison(client, topics, accept or (), None if force or dry_run else wait)
         planned.extend(verdict.confirmation.topics)
         effect = "A promotion stops the mirror for these topics and makes them writable."
         output.show_result(verdict.to_json(), verdict.render(effect), as_json=as_json)
@@ -319,14 +323,15 @@ def promote(
         if not verdict.confirmation.is_confirmed:
             raise CommandError(
                 "nothing was promoted: no running mirror has confirmed that everything is copied"
-                + verdict.silent_topics(),
+                + verdict.format_unreported_topics(),
                 hint="stop the source's producers, end their open transactions, and keep 'raftmq mirror run' running; "
                 "if the source is lost, or an earlier promotion was interrupted, use --force",
             )
         if verdict.unaccepted_differences:
             raise CommandError(
                 f"nothing was promoted: {verdict.format_summary()}",
-                hint=f"correct the differences and try again, or promote despite them with {verdict.accept_options()}",
+                hint="correct the differences and try again, or promote despite them with "
+                + verdict.format_accept_flags(),
             )
 
     async def apply() -> None:
@@ -339,7 +344,7 @@ def promote(
 
     run(plan)
     if not (yes or dry_run):
-        confirm(f"Promote {output.plural(len(planned), 'topic')}?")
+        confirm(f"Promote {output.format_count(len(planned), 'topic')}?")
     return apply()
 
 

@@ -14,7 +14,7 @@ from raftmq.cli.command_runner import Target, Work, YesOption, client_command, c
 from raftmq.cli.commands.mirror_options import ExcludeOption, RaftmqSourceOptions, TopicsArgument
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.saved_records import BINDINGS, DIVERGED, REMOVED, FileArchive
-from raftmq.mirror.failback import Descent, Failback, FailbackPlan, PreparedTopic
+from raftmq.mirror.failback import Failback, FailbackPlan, FailbackTopicPair, PreparedTopic
 from raftmq.mirror.runner import MirrorOptions
 from raftmq.mirror.source import MirrorError
 
@@ -57,7 +57,7 @@ def failback(
     """
     options = source.to_source_options()
     archive = FileArchive(save_to)
-    planned = list[Descent]()
+    planned = list[FailbackTopicPair]()
     prepared = list[PreparedTopic]()
 
     @asynccontextmanager
@@ -70,7 +70,7 @@ def failback(
 
     async def plan() -> None:
         async with connect_failback() as work:
-            planned.extend(_show_plan(await work.plan(MirrorOptions(topics, exclude or ()).selects)))
+            planned.extend(_show_plan(await work.plan(MirrorOptions(topics, exclude or ()).is_topic_selected)))
 
     async def prepare() -> None:
         async with connect_failback() as work:
@@ -83,7 +83,7 @@ def failback(
                 raise CommandError(f"the records cannot be saved: {error}", hint=hint) from None
         for saved in archive.files:
             noun, which = CONTENTS[saved.path.name]
-            output.print_text(f"{saved.topic}: saved {output.plural(saved.count, noun)} {which}:")
+            output.print_text(f"{saved.topic}: saved {output.format_count(saved.count, noun)} {which}:")
             print(f"  {saved.path}", flush=True)  # unwrapped, so that it can be copied
         for topic in prepared:
             if topic.full_copy_reason:
@@ -104,14 +104,14 @@ def failback(
     run(plan)
     if planned and not dry_run:
         if not yes:
-            confirm(f"Make {output.plural(len(planned), 'topic')} read-only in this cluster?")
+            confirm(f"Make {output.format_count(len(planned), 'topic')} read-only in this cluster?")
         run(prepare)
         if (emptied := sum(bool(topic.full_copy_reason) for topic in prepared)) and not yes:
-            confirm(f"Delete the records of {output.plural(emptied, 'topic')} in this cluster?")
+            confirm(f"Delete the records of {output.format_count(emptied, 'topic')} in this cluster?")
     return finish()
 
 
-def _show_plan(plan: FailbackPlan) -> list[Descent]:
+def _show_plan(plan: FailbackPlan) -> list[FailbackTopicPair]:
     """Print the plan, and return the topics to fail back. Raises CommandError if any is refused, or none matches."""
     for name in plan.only_old:
         output.print_text(f"{name}: exists only in this cluster, and stays as it is")
@@ -123,7 +123,7 @@ def _show_plan(plan: FailbackPlan) -> list[Descent]:
         output.print_text(f"{name}: cannot be failed back, because {reason}")
     if plan.refused:
         raise CommandError(
-            f"nothing was changed: {output.plural(len(plan.refused), 'topic')} cannot be failed back",
+            f"nothing was changed: {output.format_count(len(plan.refused), 'topic')} cannot be failed back",
             hint="leave a topic out with --exclude; to mirror it anyway, save its records and delete it here",
         )
     if not (plan.topics or plan.finished):

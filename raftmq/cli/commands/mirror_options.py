@@ -88,7 +88,7 @@ class SourceOptions:
                 try:
                     await stack.enter_async_context(client)
                 except RaftmqError as error:
-                    raise _source_error(error, self.from_raftmq) from None
+                    raise _source_connection_error(error, self.from_raftmq) from None
                 yield RaftmqSource(client)
             return
         config = _parse_properties(self.kafka_config) if self.kafka_config else {}
@@ -122,7 +122,7 @@ class RaftmqSourceOptions:
         return options
 
 
-def _source_error(error: RaftmqError, addresses: str) -> CommandError:
+def _source_connection_error(error: RaftmqError, addresses: str) -> CommandError:
     """Build the error for a failed connection to the source raftmq cluster, with a hint that names the source's
     options. The usual hints would name the destination's options.
     """

@@ -102,7 +102,7 @@ async def produce(
         ),
     ] = False,
     *,
-    extras: options.ExtrasOptions,
+    extras: options.RecordAttributeOptions,
     as_json: JsonOption = False,
 ) -> None:
     """Send each input line as a record, and wait until all are acknowledged.
@@ -122,13 +122,13 @@ async def produce(
     sender = _Sender(name, Acks[acks.name], extras.parse())
     if form == "records":
         parsing = key, key_separator, delimiter, quoting != "auto", encoding, exact, deletions
-        if any(parsing) or message_id is not None or extras != options.ExtrasOptions():
+        if any(parsing) or message_id is not None or extras != options.RecordAttributeOptions():
             problem = "'records' cannot be combined with --message-id, or with options that parse or change records"
             raise typer.BadParameter(problem, param_hint="--format")
         await _produce_records(target, name, sources, sender, partition, compression)
         sender.report(as_json)
         return
-    _check_format(form, key, key_separator, delimiter, deletions)
+    _check_format_options(form, key, key_separator, delimiter, deletions)
     if form != "csv" and quoting != "auto":
         raise typer.BadParameter("requires --format csv", param_hint="--quoting")
     reading = options.build_read_options(encoding, exact=exact, is_text=form != "text")
@@ -141,7 +141,7 @@ async def produce(
     try:
         async with target.client(RetryNotifier(name)) as client:
             if message_id is not None:
-                await sender.send_once(client, sources, given, partition, message_id)
+                await sender.send_with_message_id(client, sources, given, partition, message_id)
             else:
                 async with client.producer(name, acks=sender.acks, compression=compression) as producer:
                     await sender.send_all(producer, sources, given, partition, client.time_ms)
@@ -174,7 +174,7 @@ async def _produce_records(
         raise
 
 
-def _check_format(
+def _check_format_options(
     form: InputFormat, key: str | None, key_separator: str, delimiter: str | None, deletions: bool
 ) -> None:
     if deletions and (form != "text" or key_separator):
@@ -192,18 +192,18 @@ def _check_format(
 class _Sender:
     """Sends records, and counts those that were acknowledged, dropped or duplicates."""
 
-    def __init__(self, topic: str, acks: Acks, extras: options.Extras) -> None:
+    def __init__(self, topic: str, acks: Acks, extras: options.RecordAttributes) -> None:
         self.acks = acks
         self._topic = topic
-        self._extras = extras
+        self._record_attributes = extras
         self.enqueued = 0
         self.acknowledged = 0
-        self._per_partition: Counter[int] = Counter()
-        self._offsets: dict[int, tuple[int, int]] = {}
+        self._counts_by_partition: Counter[int] = Counter()
+        self._offset_bounds_by_partition: dict[int, tuple[int, int]] = {}
         """Lowest and highest acknowledged offset, by partition."""
-        self._scheduled = OffsetRanges()
-        self._duplicates = 0
-        self._dropped = 0
+        self._scheduled_offsets = OffsetRanges()
+        self._duplicate_count = 0
+        self._dropped_count = 0
         self._failure: RaftmqError | None = None
 
     async def send_all(
@@ -229,7 +229,7 @@ class _Sender:
     async def _send_all(
         self, producer: Producer, sources: list[Path], given: Input, partition: int | None, now_ms: Callable[[], int]
     ) -> None:
-        extras = self._extras
+        extras = self._record_attributes
         quiet = line_reader.is_interactive(sources) or not output.notices.is_terminal
         columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} records acknowledged"), TimeElapsedColumn())
         with Progress(*columns, console=output.notices, disable=quiet, transient=True) as progress:
@@ -272,13 +272,13 @@ class _Sender:
             self.raise_failure()
         await producer.flush()
 
-    async def send_once(
+    async def send_with_message_id(
         self, client: Client, sources: list[Path], given: Input, partition: int | None, message_id: str
     ) -> None:
         """Send the records of all sources together, under `message_id`."""
         records: list[NewRecord] = []
         async for chunk in _read_rows(sources, given):
-            records += [self._extras.record(value, key, client.time_ms()) for key, value in chunk]
+            records += [self._record_attributes.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
                 raise CommandError(f"--message-id supports at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
         self.enqueued = len(records)
@@ -286,14 +286,14 @@ class _Sender:
             self._topic, records, message_id=message_id, partition=partition, acks=self.acks
         ):
             self.acknowledged += receipt.count
-            self._per_partition[receipt.partition] += receipt.count
-            self._duplicates += receipt.count if receipt.duplicate else 0
-            self._is_at(receipt.partition, receipt.base_offset, receipt.count)
+            self._counts_by_partition[receipt.partition] += receipt.count
+            self._duplicate_count += receipt.count if receipt.duplicate else 0
+            self._note_offsets(receipt.partition, receipt.base_offset, receipt.count)
 
     @property
     def unsettled_count(self) -> int:
         """The number of records that were passed to the producer, but are not yet acknowledged or dropped."""
-        return self.enqueued - self.acknowledged - self._dropped
+        return self.enqueued - self.acknowledged - self._dropped_count
 
     def describe_unsent(self, end: BaseException) -> str:
         """Describe how many records were acknowledged before the command failed or was interrupted with the error
@@ -302,7 +302,9 @@ class _Sender:
         if isinstance(end, asyncio.CancelledError):
             others = f"; {self.unsettled_count:,} were not, but may have been stored" if self.unsettled_count else ""
             return f"interrupted: {self.acknowledged:,} records were acknowledged{others}"
-        scheduled = f" ({self.describe_distribution()})" if self.acknowledged and self._extras.deliver_at else ""
+        scheduled = (
+            f" ({self.describe_distribution()})" if self.acknowledged and self._record_attributes.deliver_at else ""
+        )
         return f"{self.acknowledged:,} records were acknowledged before{scheduled}:"
 
     def raise_failure(self) -> None:
@@ -311,38 +313,39 @@ class _Sender:
             raise self._failure
 
     def report(self, as_json: bool) -> None:
-        partitions = {str(partition): count for partition, count in sorted(self._per_partition.items())}
+        partitions = {str(partition): count for partition, count in sorted(self._counts_by_partition.items())}
         document = {"acknowledged": self.acknowledged, "acks": self.acks.name, "partitions": partitions}
         if as_json:
-            offsets = {str(partition): bounds for partition, bounds in sorted(self._offsets.items())}
-            more = {"duplicates": self._duplicates, "dropped": self._dropped}
-            scheduled = {"scheduled": self._scheduled.to_json()} if self._extras.deliver_at else {}
+            offsets = {str(partition): bounds for partition, bounds in sorted(self._offset_bounds_by_partition.items())}
+            more = {"duplicates": self._duplicate_count, "dropped": self._dropped_count}
+            scheduled = {"scheduled": self._scheduled_offsets.to_json()} if self._record_attributes.deliver_at else {}
             counts = {name: count for name, count in more.items() if count}
             output.show_json(document | {"offsets": offsets} | scheduled | counts)
         else:
             spread = self.describe_distribution()
-            duplicates = f"; {self._duplicates:,} of them were duplicates" if self._duplicates else ""
+            duplicates = f"; {self._duplicate_count:,} of them were duplicates" if self._duplicate_count else ""
             output.print_notice(
-                f"{output.plural(self.acknowledged, 'record')} acknowledged{': ' if spread else ''}{spread}{duplicates}"
+                f"{output.format_count(self.acknowledged, 'record')} "
+                f"acknowledged{': ' if spread else ''}{spread}{duplicates}"
             )
-            if self._dropped:
+            if self._dropped_count:
                 output.print_notice(
-                    f"{self._dropped:,} were dropped: a partition is full, and the overflow policy drops records"
+                    f"{self._dropped_count:,} were dropped: a partition is full, and the overflow policy drops records"
                 )
 
     def describe_distribution(self) -> str:
         """Describe how many records went to each partition. For delayed delivery, also list their offsets."""
         return ", ".join(
-            f"{count:,} in partition {partition}{self._scheduled.describe(self._topic, partition)}"
-            for partition, count in sorted(self._per_partition.items())
+            f"{count:,} in partition {partition}{self._scheduled_offsets.describe(self._topic, partition)}"
+            for partition, count in sorted(self._counts_by_partition.items())
         )
 
-    def _is_at(self, partition: int, first: int | None, count: int) -> None:
+    def _note_offsets(self, partition: int, first: int | None, count: int) -> None:
         if first is not None:
-            low, high = self._offsets.get(partition, (first, first))
-            self._offsets[partition] = min(low, first), max(high, first + count - 1)
-        if self._extras.deliver_at:
-            self._scheduled.add(self._topic, partition, first, count)
+            low, high = self._offset_bounds_by_partition.get(partition, (first, first))
+            self._offset_bounds_by_partition[partition] = min(low, first), max(high, first + count - 1)
+        if self._record_attributes.deliver_at:
+            self._scheduled_offsets.add(self._topic, partition, first, count)
 
     def _on_receipt(self, receipt: asyncio.Future[RecordReceipt]) -> None:
         if receipt.cancelled():
@@ -351,10 +354,10 @@ class _Sender:
         if error is None:
             result = receipt.result()
             self.acknowledged += 1
-            self._per_partition[result.partition] += 1
-            self._is_at(result.partition, result.offset, 1)
+            self._counts_by_partition[result.partition] += 1
+            self._note_offsets(result.partition, result.offset, 1)
         elif isinstance(error, OverflowDropped):
-            self._dropped += 1  # the topic is configured to drop records, so continue
+            self._dropped_count += 1  # the topic is configured to drop records, so continue
         elif self._failure is None:
             assert isinstance(error, RaftmqError)
             self._failure = error
@@ -375,7 +378,7 @@ def _regular_files(sources: list[Path]) -> list[Path]:
 async def _read_rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
     """Yield the records of files in chunks. An invalid line raises CommandError after the earlier rows are yielded."""
     for source in sources:
-        parser = given.parser(line_reader.notice_printer(source, quiet=quiet))
+        parser = given.create_parser(line_reader.notice_printer(source, quiet=quiet))
         number = 0
         async for chunk in line_reader.read_lines([source], given.reading, quiet=quiet):
             rows: list[Row] = []
@@ -385,9 +388,9 @@ async def _read_rows(sources: list[Path], given: Input, *, quiet: bool = False) 
                     rows += parser.take(line)
             except RowError as error:
                 yield rows
-                raise line_reader.report_row_errors(source, error, number) from None
+                raise line_reader.row_error_to_command_error(source, error, number) from None
             yield rows
         try:
             yield parser.end()
         except RowError as error:
-            raise line_reader.report_row_errors(source, error) from None
+            raise line_reader.row_error_to_command_error(source, error) from None

@@ -33,7 +33,7 @@ async def publish(
     files: options.FilesArgument = None,
     routing_key: RoutingKeyOption = "",
     *,
-    extras: options.ExtrasOptions,
+    extras: options.RecordAttributeOptions,
     key_separator: options.KeySeparatorOption = "",
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
@@ -72,7 +72,7 @@ class _Sender:
 
     exchange: str
     routing_key: str
-    extras: options.Extras
+    extras: options.RecordAttributes
     mandatory: bool
     acks: Acks
     message_id: str
@@ -87,13 +87,15 @@ class _Sender:
         number = 0
         async for group in _batch_lines(sources, reading, steady=bool(self.message_id)):
             number += 1
-            await self._send(client, [self._record(line, separator, client.time_ms()) for line in group], number)
+            await self._publish_batch(
+                client, [self._line_to_record(line, separator, client.time_ms()) for line in group], number
+            )
 
-    def _record(self, line: bytes, separator: bytes, now_ms: int) -> NewRecord:
+    def _line_to_record(self, line: bytes, separator: bytes, now_ms: int) -> NewRecord:
         key, value = split(line, separator)
         return self.extras.record(value, key, now_ms)
 
-    async def _send(self, client: Client, records: list[NewRecord], number: int) -> None:
+    async def _publish_batch(self, client: Client, records: list[NewRecord], number: int) -> None:
         published = await client.publish_batch(
             self.exchange,
             records,
@@ -134,10 +136,11 @@ class _Sender:
                 for partition in self.scheduled.partitions(topic)
             )
             output.print_notice(
-                f"{output.plural(count, 'record')} acknowledged by topic {topic}{': ' if offsets else ''}{offsets}"
+                f"{output.format_count(count, 'record')} acknowledged by topic "
+                f"{topic}{': ' if offsets else ''}{offsets}"
             )
         if self.unroutable:
-            output.print_notice(f"{output.plural(self.unroutable, 'record')} reached no topic")
+            output.print_notice(f"{output.format_count(self.unroutable, 'record')} reached no topic")
 
 
 async def _batch_lines(sources: list[Path], reading: ReadOptions, *, steady: bool) -> AsyncIterator[list[bytes]]:

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import amqp_declaration, declaration_field, format_declaration, topic_of
+from raftmq.cli.amqp_formatting import amqp_declaration, declaration_json_field, format_declaration, queue_topic_name
 from raftmq.cli.command_runner import (
     GroupArgument,
     JsonOption,
@@ -40,13 +40,13 @@ from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.commands.queue_push import push
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.offset_options import check_reached, cluster_time, start_of
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
 from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
-from raftmq.cli.time_options import format_timestamp, time_option
+from raftmq.cli.time_options import format_timestamp, parse_time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.errors import RaftmqError, UnknownTopic
-from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, parse_stored_declaration
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 app = typer.Typer(
@@ -194,7 +194,7 @@ async def list_groups(
     labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
 
     def declaration_of(group: QueueGroupDescription) -> Declaration | None:
-        return from_label(labels.get((group.topic, group.group), ""))
+        return parse_stored_declaration(labels.get((group.topic, group.group), ""))
 
     def row(group: QueueGroupDescription) -> tuple[object, ...]:
         cells = group.topic, group.group, group.version, "yes" if group.settings.paused else "no"
@@ -209,7 +209,7 @@ async def list_groups(
         row,
         as_json=as_json,
         nothing="no queue groups",
-        document=lambda group: asdict(group) | declaration_field(declaration_of(group)),
+        document=lambda group: asdict(group) | declaration_json_field(declaration_of(group)),
     )
 
 
@@ -235,7 +235,7 @@ async def temporary(
         else:
             ends_with = "its node"
         name = queue.name if queue.vhost in ("", "/") else f"{queue.name} (in {queue.vhost})"
-        return output.printable(name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
+        return output.make_printable(name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
 
     columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
     output.show_list(listing.queues, columns, row, as_json=as_json, nothing="no temporary queues")
@@ -260,7 +260,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     done      acknowledged or otherwise finished
     dropped   done, because they were rejected or failed too often
     """
-    name = topic_of(name, group)
+    name = queue_topic_name(name, group)
     async with target.lookup_client() as client:
         declared = await amqp_declaration(client, name, group)
         if declared is not None and declared.is_stream:
@@ -272,7 +272,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
         described, counts = await client.queues.describe_group(name, group)
     if as_json:
         partitions = [asdict(partition) for partition in counts]
-        output.show_json({**asdict(described), **declaration_field(declared), "partitions": partitions})
+        output.show_json({**asdict(described), **declaration_json_field(declared), "partitions": partitions})
         return
     columns = ["partition", "unseen", "ready", "waiting", "leased", "delayed", "parked", "done"]
     columns += [part for part in ("dropped", "overflowed") if any(getattr(partition, part) for partition in counts)]
@@ -282,7 +282,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     if described.settings.breaker_failures:
         headings.append("breaker")
         for row, partition in zip(rows, counts, strict=False):
-            row.append(_format_breaker(partition))
+            row.append(_format_circuit_breaker(partition))
         rows[-1].append("")
     output.show(output.table(f"{name} for {group}", headings, rows))
     if described.settings.paused:
@@ -319,7 +319,7 @@ def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOp
 
 
 @dataclass(frozen=True)
-class DeadLetters:
+class DeadLetterFilter:
     """These options select dead letters."""
 
     partition: PartitionOption = None
@@ -355,7 +355,7 @@ async def redrive(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    dead_letters: DeadLetters,
+    dead_letters: DeadLetterFilter,
     parked_after: Annotated[
         str | None,
         typer.Option(
@@ -392,11 +392,11 @@ async def redrive(
     """Return dead letters to the queue, so that they are delivered again."""
     dead_letters.check()
     for text, option in ((parked_after, "--parked-after"), (parked_before, "--parked-before")):
-        time_option(text, option)  # validate the time before contacting the cluster
+        parse_time_option(text, option)  # validate the time before contacting the cluster
     async with target.client() as client:
         now = cluster_time(client)
-        after = time_option(parked_after, "", now=now)
-        before = time_option(parked_before, "", now=now)
+        after = parse_time_option(parked_after, "", now=now)
+        before = parse_time_option(parked_before, "", now=now)
         results = await client.queues.redrive(
             name,
             group,
@@ -418,7 +418,7 @@ async def redrive(
     columns = ("partition", "matched", "redriven", "looping", "remaining")
     rows = [[getattr(result, column) for column in columns] for result in results]
     _show_counts(columns, rows, as_json=as_json)
-    _raise_first(result.error for result in results)
+    _raise_first_error(result.error for result in results)
 
 
 @app.command()
@@ -427,7 +427,7 @@ def drop(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
-    dead_letters: DeadLetters,
+    dead_letters: DeadLetterFilter,
     maximum: MaximumOption = 1_000,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Count the matching dead letters without dropping them.")
@@ -459,7 +459,7 @@ def drop(
                 await save_plan(client, drop=dead_letters.change(name, group, maximum))
         rows = [(result.partition, result.matched, result.dropped) for result in results]
         _show_counts(("partition", "matched", "dropped"), rows, as_json=as_json)
-        _raise_first(result.error for result in results)
+        _raise_first_error(result.error for result in results)
 
     return work()
 
@@ -469,7 +469,7 @@ def _show_counts(columns: Sequence[str], rows: Sequence[Sequence[int]], *, as_js
     output.show_result(document, output.table("", [f"#{column}" for column in columns], rows), as_json=as_json)
 
 
-def _raise_first(errors: Iterable[RaftmqError | None]) -> None:
+def _raise_first_error(errors: Iterable[RaftmqError | None]) -> None:
     for error in errors:
         if error is not None:
             raise error
@@ -524,14 +524,14 @@ def seek(
     Asks for confirmation unless --yes is given.
     """
     # Validate the position before prompting the user.
-    start_of(position, datetime.now(UTC), "the position")
+    parse_start_position(position, datetime.now(UTC), "the position")
     if not yes:
         confirm(f"Reset group '{group}' of topic '{name}' to {position}?")
 
     async def work() -> None:
         async with target.client() as client:
-            wanted = start_of(position, cluster_time(client))
-            await check_reached(client, name, wanted, partition, "the position")
+            wanted = parse_start_position(position, cluster_time(client))
+            await check_offset_not_past_end(client, name, wanted, partition, "the position")
             sought = await client.queues.seek(name, group, wanted, partitions=partition or [])
         _show_counts(("partition", "offset"), list(sought.items()), as_json=as_json)
 
@@ -613,7 +613,7 @@ async def cancel(
         )
 
 
-def _format_breaker(counts: QueueCounts) -> str:
+def _format_circuit_breaker(counts: QueueCounts) -> str:
     if counts.breaker_open_until_ms is not None:
         return f"open until {format_timestamp(counts.breaker_open_until_ms)}"
     return "half-open" if counts.breaker_trying else "closed"

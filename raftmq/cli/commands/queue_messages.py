@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import envelope_field, parse_envelope, topic_of
+from raftmq.cli.amqp_formatting import envelope_json_field, parse_envelope, queue_topic_name
 from raftmq.cli.command_runner import (
     LOOK_UP_S,
     GroupArgument,
@@ -151,7 +151,7 @@ async def explain_empty_receive(client: Client, topic: str, group: str) -> str:
 
 
 @dataclass(frozen=True)
-class LeasedMessages:
+class LeaseTokenOptions:
     """These arguments identify received, unacknowledged messages by their tokens (receipt handles)."""
 
     name: TopicArgument
@@ -220,7 +220,7 @@ class LeasedMessages:
 @client_command
 async def ack(
     target: Target,
-    held: LeasedMessages,
+    held: LeaseTokenOptions,
     processed_key: Annotated[
         list[str] | None,
         typer.Option(
@@ -241,7 +241,7 @@ async def ack(
 
 
 @client_command
-async def release(target: Target, held: LeasedMessages) -> None:
+async def release(target: Target, held: LeaseTokenOptions) -> None:
     """Release leased messages for immediate redelivery, without counting a failure."""
     await held.settle(target, "release")
 
@@ -249,7 +249,7 @@ async def release(target: Target, held: LeasedMessages) -> None:
 @client_command
 async def retry(
     target: Target,
-    held: LeasedMessages,
+    held: LeaseTokenOptions,
     delay_ms: Annotated[
         int | None, duration_option("--delay", "Delay before redelivery. Default: the queue group's retry back-off.")
     ] = None,
@@ -264,7 +264,7 @@ async def retry(
 @client_command
 async def park(
     target: Target,
-    held: LeasedMessages,
+    held: LeaseTokenOptions,
     reason: Annotated[
         str,
         typer.Option(
@@ -280,7 +280,7 @@ async def park(
 @client_command
 async def extend(
     target: Target,
-    held: LeasedMessages,
+    held: LeaseTokenOptions,
     lease_ms: Annotated[
         int | None,
         duration_option(
@@ -313,7 +313,7 @@ def _format_message(message: QueueMessage, as_json: bool, *, with_token: bool) -
         return "".join(f"{text} " for text in token.values()).encode() + (message.value or b"") + b"\n"
     counts = {"attempt": message.attempt, "failures": message.failures}
     return json_line(
-        message, append_time_ms=message.append_time_ms, **counts, **token, **envelope_field(message.headers)
+        message, append_time_ms=message.append_time_ms, **counts, **token, **envelope_json_field(message.headers)
     )
 
 
@@ -340,7 +340,7 @@ async def peek(
     as_json: JsonOption = False,
 ) -> None:
     """Show a queue's messages in one delivery state without changing them. By default, dead letters are shown."""
-    name = topic_of(name, group)
+    name = queue_topic_name(name, group)
     peeked: list[PeekedMessage] = []
     more: list[str] = []
     async with target.client() as client:
@@ -359,7 +359,7 @@ async def peek(
     output.show_list(
         peeked,
         columns,
-        lambda item: [_cell(item, column) for column in columns],
+        lambda item: [_format_table_cell(item, column) for column in columns],
         as_json=as_json,
         nothing=f"no messages are {state}",
         document=_peeked_to_json,
@@ -383,7 +383,7 @@ def _peeked_to_json(message: PeekedMessage) -> dict[str, object]:
     document = asdict(message)
     headers = [{"name": name, **bytes_field("value", value)} for name, value in message.headers]
     del document["key"], document["value"]
-    document |= envelope_field(message.headers)
+    document |= envelope_json_field(message.headers)
     return {**document, **bytes_field("key", message.key), **bytes_field("value", message.value), "headers": headers}
 
 
@@ -397,7 +397,7 @@ _COLUMNS_OF = {
 TEXT_SHOWN = 40
 
 
-def _cell(message: PeekedMessage, column: str) -> object:
+def _format_table_cell(message: PeekedMessage, column: str) -> object:
     match column.removeprefix("#"):
         case "key" | "value" as field:
             data: bytes | None = getattr(message, field)
@@ -479,7 +479,7 @@ async def pipe(
             if (PIPED_BY, group.encode()) in message.headers:
                 await message.ack()
             else:
-                ended[await command_pipe.to_its_end(message)] += 1
+                ended[await command_pipe.process_uninterrupted(message)] += 1
     before = ended["processed before"]
     repeated = f"; {before} of them were duplicates of messages that were already processed" if before else ""
     output.print_notice(f"{ended['done'] + before} messages done{repeated}")
@@ -507,7 +507,7 @@ class CommandPipe:
     replies: Client | None = None
     """The client that sends the command's output as the reply to a request. If it is None, the output is published."""
 
-    async def to_its_end(self, message: QueueMessage) -> PipeResult:
+    async def process_uninterrupted(self, message: QueueMessage) -> PipeResult:
         """Run the external command for a message, then acknowledge or retry the message. This finishes even after
         Ctrl-C or SIGTERM.
 
@@ -515,7 +515,7 @@ class CommandPipe:
         same work at the same time, and the work would be done twice.
         """
         is_ending = asyncio.Event()
-        step = asyncio.create_task(self._step(message, is_ending))
+        step = asyncio.create_task(self._run_and_settle(message, is_ending))
         try:
             return await asyncio.shield(step)
         except asyncio.CancelledError:
@@ -526,7 +526,7 @@ class CommandPipe:
             await step
             raise
 
-    async def _step(self, message: QueueMessage, is_ending: asyncio.Event) -> PipeResult:
+    async def _run_and_settle(self, message: QueueMessage, is_ending: asyncio.Event) -> PipeResult:
         # A thread starts the process, not the event loop: gRPC complains about each process that the event loop starts.
         ended = await asyncio.to_thread(
             subprocess.run, self.words, input=message.value or b"", stdout=PIPE, check=False
@@ -540,7 +540,7 @@ class CommandPipe:
         printed = ended.stdout.removesuffix(b"\n")
         if self.replies is not None and header(message, REPLY_TO):
             await self.replies.reply(message, printed)
-        key = self._processed_key(message)
+        key = self._deduplication_key(message)
         if self.replies is None and ended.stdout:
             headers = [(PIPED_BY, self.group.encode())]
             records = [NewRecord(line, message.key, headers) for line in printed.split(b"\n")]
@@ -549,7 +549,7 @@ class CommandPipe:
             is_first = await message.ack(processed_key=key)
         return "done" if is_first else "processed before"
 
-    def _processed_key(self, message: QueueMessage) -> bytes:
+    def _deduplication_key(self, message: QueueMessage) -> bytes:
         if not self.source:
             return b""
         return (message.key if self.source == "key" else header(message, self.source.removeprefix("header:"))) or b""

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import topic_of
+from raftmq.cli.amqp_formatting import queue_topic_name
 from raftmq.cli.command_runner import GroupArgument, JsonOption, Target, TopicArgument, client_command
 from raftmq.cli.commands.apply import show_plan
 
@@ -39,7 +39,7 @@ async def move_back(
     TOPIC is the dead-letter queue, and GROUP is 'amqp' or 'sqs' for the queues of those protocols. For dead letters
     that are parked in their own queue group, use 'raftmq queue redrive'.
     """
-    topic = topic_of(name, group)
+    topic = queue_topic_name(name, group)
     async with target.client() as client:
         if dry_run:
             change = {"topic": topic, "group": group, "max_messages": limit, "allow_duplicates": allow_duplicates}
@@ -50,8 +50,8 @@ async def move_back(
                 show_plan(plan)
             return
         result = await client.queues.move_back(topic, group, max_messages=limit or 0, allow_duplicates=allow_duplicates)
-    output.show_result(asdict(result), f"moved {output.plural(result.moved, 'message')} back", as_json=as_json)
+    output.show_result(asdict(result), f"moved {output.format_count(result.moved, 'message')} back", as_json=as_json)
     if result.skipped:
-        output.print_notice(f"left {output.plural(result.skipped, 'message')} whose origin is unknown")
+        output.print_notice(f"left {output.format_count(result.skipped, 'message')} whose origin is unknown")
     if not result.is_complete:
         output.print_notice("more messages remain: run the command again")

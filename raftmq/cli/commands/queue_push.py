@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.amqp_formatting import topic_of
+from raftmq.cli.amqp_formatting import queue_topic_name
 from raftmq.cli.command_runner import GroupArgument, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -87,7 +87,7 @@ async def push(
     """
     # The other commands start faster without the HTTP client.
     from raftmq.cli.push.endpoint import Endpoint, origin_of, proxy_for
-    from raftmq.cli.push.group_check import check_group, missing_group_error
+    from raftmq.cli.push.group_check import ensure_group_exists, missing_group_error
     from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, is_media_type
     from raftmq.cli.push.worker import Pusher, RateLimitedLog
 
@@ -113,15 +113,15 @@ async def push(
         authorization = None if authorization_file is None else AuthorizationFile(authorization_file)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--authorization-file") from None
-    endpoint = Endpoint(url, timeout_ms, _tls(ca_file, client_cert_file, origin), proxy)
-    topic = topic_of(name, group)
+    endpoint = Endpoint(url, timeout_ms, _load_tls_files(ca_file, client_cert_file, origin), proxy)
+    topic = queue_topic_name(name, group)
     logging.getLogger("raftmq").addHandler(RateLimitedLog())
     async with target.client(RetryNotifier(name, reads=True)) as client, endpoint:
-        await check_group(client, topic, group, creates=not no_create)
+        await ensure_group_exists(client, topic, group, creates=not no_create)
         output.print_notice(f"delivering the messages of {name}, group {group}, to {route}")
         pusher = Pusher(client, topic, group, endpoint, secrets, content_type, authorization)
         try:
-            await pusher.run_until_gone(concurrency)
+            await pusher.run_until_endpoint_gone(concurrency)
         except UnknownQueueGroup:
             raise missing_group_error(topic, group) from None
     raise CommandError(
@@ -131,7 +131,7 @@ async def push(
     )
 
 
-def _tls(ca_file: Path | None, client_cert_file: Path | None, origin: str) -> TlsFiles:
+def _load_tls_files(ca_file: Path | None, client_cert_file: Path | None, origin: str) -> TlsFiles:
     for option, file in (("--ca-file", ca_file), ("--client-cert-file", client_cert_file)):
         if file is not None and not origin.startswith("https:"):
             raise typer.BadParameter("needs an https:// URL", param_hint=option)

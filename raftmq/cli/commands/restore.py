@@ -22,10 +22,16 @@ from raftmq.cli.backup_location import (
     LocalBackup,
     PointOption,
     ScratchOption,
-    command_errors,
     is_bucket,
+    translate_backup_errors,
 )
-from raftmq.cli.backup_report import format_time, lost_lines, missing_lines, transaction_lines, transactions_to_json
+from raftmq.cli.backup_report import (
+    format_time,
+    lost_offset_lines,
+    missing_partition_lines,
+    partial_transaction_warnings,
+    transactions_to_json,
+)
 from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, exit_on_error, run
 from raftmq.cli.commands.backup_bucket import show_points
 from raftmq.cli.commands.restore_selection import ExceptOption, OnlyOption, TopicSelection
@@ -97,14 +103,14 @@ def restore(
     cluster = load(config)
     selection = TopicSelection(only or (), excepted or ())
     if tiered_objects:
-        _repair_tier(cluster, location, selection, as_json=as_json)
+        _repair_tiered_storage(cluster, location, selection, as_json=as_json)
         return
-    with command_errors(), ExitStack() as stack:
+    with translate_backup_errors(), ExitStack() as stack:
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.restore_writer import (
+            check_directory_empty,
+            check_disk_space,
             check_restore_id,
-            check_room,
-            check_vacant,
             new_restore_id,
             plan_restore,
             restore_node,
@@ -114,13 +120,13 @@ def restore(
         if restore_id:
             check_restore_id(restore_id, datetime.now(UTC))
         for node_id in nodes:
-            check_vacant(cluster.node(node_id).data_directory)
+            check_directory_empty(cluster.node(node_id).data_directory)
         local = stack.enter_context(location.open_directory(selection))
         status = stack.enter_context(output.notices.status(escape(f"reading {local}")))
-        opened = _open(local, selection)
+        opened = _open_selected_backup(local, selection)
         used_id = restore_id or new_restore_id()
         plan = plan_restore(opened, cluster, used_id)
-        check_room(opened, plan, {node_id: cluster.node(node_id).data_directory for node_id in nodes})
+        check_disk_space(opened, plan, {node_id: cluster.node(node_id).data_directory for node_id in nodes})
         done: list[RestoredNode] = []
         for node_id in nodes:
             written = 0
@@ -136,14 +142,14 @@ def restore(
             _restore_to_json(opened, plan, used_id, done) | ({"point": local.point.id} if local.point else {})
         )
     else:
-        for line in transaction_lines(plan.transactions):
+        for line in partial_transaction_warnings(plan.transactions):
             output.print_notice(line)
-        _show(opened, done)
+        _show_restored_nodes(opened, done)
         if not restore_id:
-            _show_other_nodes(cluster, used_id, done, local, key_file, selection)
+            _show_other_host_commands(cluster, used_id, done, local, key_file, selection)
 
 
-def _open(local: LocalBackup, selection: TopicSelection) -> Backup:
+def _open_selected_backup(local: LocalBackup, selection: TopicSelection) -> Backup:
     from raftmq.node.backup.backup_reader import open_backup
 
     backup = open_backup(local.directory, selection)
@@ -151,18 +157,20 @@ def _open(local: LocalBackup, selection: TopicSelection) -> Backup:
     return backup
 
 
-def _repair_tier(cluster: ClusterConfig, location: BackupLocation, selection: TopicSelection, *, as_json: bool) -> None:
-    from raftmq.node.backup.tier_repair import Repair, repair
+def _repair_tiered_storage(
+    cluster: ClusterConfig, location: BackupLocation, selection: TopicSelection, *, as_json: bool
+) -> None:
+    from raftmq.node.backup.tier_repair import LostObject, repair
     from raftmq.server.object_store import open_tiered_store
 
     if cluster.tiered_storage is None:
         raise CommandError("cluster.yml has no tiered_storage, so there are no objects to store", code=ExitCode.USAGE)
-    repairs: list[Repair] = []
+    repairs: list[LostObject] = []
 
     async def work(backup: Backup) -> None:
         store = open_tiered_store(cluster.tiered_storage)
         assert store is not None
-        with command_errors():
+        with translate_backup_errors():
             async for gap in repair(backup, store):
                 repairs.append(gap)
                 output.print_notice(
@@ -170,14 +178,14 @@ def _repair_tier(cluster: ClusterConfig, location: BackupLocation, selection: To
                     + ("stored again" if gap.is_stored else "the backup lacks them too")
                 )
 
-    with command_errors(), location.open_directory(selection) as local:
-        backup = _open(local, selection)
+    with translate_backup_errors(), location.open_directory(selection) as local:
+        backup = _open_selected_backup(local, selection)
         run(lambda: work(backup))
     stored = sum(gap.is_stored for gap in repairs)
     if as_json:
         output.show_json({**local.to_json(), "objects": [asdict(gap) for gap in repairs]})
     else:
-        output.console.print(f"stored {output.plural(stored, 'object')} again", markup=False)
+        output.console.print(f"stored {output.format_count(stored, 'object')} again", markup=False)
     if stored < len(repairs):
         raise CommandError("some objects are still lost", hint="try an earlier backup or restore point")
 
@@ -195,10 +203,10 @@ def _local_process_ids(cluster: ClusterConfig, node: int | None) -> list[NodeId]
     return list(cluster.process_ids)
 
 
-def _show(backup: Backup, done: list[RestoredNode]) -> None:
+def _show_restored_nodes(backup: Backup, done: list[RestoredNode]) -> None:
     for node in done:
         output.console.print(
-            f"node {node.node}: {output.plural(node.partitions, 'partition')}, {output.size(node.bytes)}, "
+            f"node {node.node}: {output.format_count(node.partitions, 'partition')}, {output.size(node.bytes)}, "
             f"in {node.directory}",
             markup=False,
             soft_wrap=True,
@@ -207,9 +215,9 @@ def _show(backup: Backup, done: list[RestoredNode]) -> None:
         output.print_notice(f"topic {topic.name} is skipped because it was created during the backup")
     if backup.excluded:
         output.print_notice(f"not restored: {', '.join(topic.name for topic in backup.excluded)}")
-    for line in missing_lines(backup.missing):
+    for line in missing_partition_lines(backup.missing):
         output.print_notice(f"{line}. Restored without records")
-    for line in (*lost_lines(_lost_records(backup)), *_retention_notices(backup), *_message_ttl_notices(backup)):
+    for line in (*lost_offset_lines(_lost_records(backup)), *_retention_notices(backup), *_message_ttl_notices(backup)):
         output.print_notice(line)
     output.console.print(f"restored as of {format_time(backup.manifest.began_ms)}", markup=False)
 
@@ -249,7 +257,7 @@ def _lost_records(backup: Backup) -> list[LostRecords]:
     return [lost for held in backup.partitions for lost in held.lost]
 
 
-def _show_other_nodes(
+def _show_other_host_commands(
     cluster: ClusterConfig,
     restore_id: str,
     done: list[RestoredNode],

@@ -14,7 +14,7 @@ from raftmq.cli.backup_location import (
     KeyFileOption,
     PointOption,
     ScratchOption,
-    command_errors,
+    translate_backup_errors,
 )
 from raftmq.cli.command_runner import JsonOption, Target, Work, client_command
 from raftmq.cli.commands.cluster_operations import FirstLostOption, LastLostOption, PartitionArgument, TopicArgument
@@ -48,7 +48,10 @@ def restore_lost(
     if last < first:
         raise typer.BadParameter("it must not be below --first", param_hint="--last")
     selection = TopicSelection([topic], ())
-    with command_errors(), ExitStack() as opening:  # A download has an event loop of its own, so it comes first.
+    with (
+        translate_backup_errors(),
+        ExitStack() as opening,
+    ):  # A download has an event loop of its own, so it comes first.
         local = opening.enter_context(BackupLocation(backup, at, point, key_file, scratch).open_directory(selection))
         held = {
             (copy.topic.name, int(copy.partition.partition)): copy
@@ -61,11 +64,11 @@ def restore_lost(
     async def offer() -> None:
         restored = 0
         entries = read_entries(local.directory, held[topic, partition])
-        with command_errors(), opened:
+        with translate_backup_errors(), opened:
             async with target.client_during_outage() as client:
                 for copies in newest_first(entries, range(first, last + 1), scratch):
                     restored += await client.cluster.restore_lost_records(topic, partition, copies)
-        message = f"restored {output.plural(restored, 'record')} of {topic}/{partition}"
+        message = f"restored {output.format_count(restored, 'record')} of {topic}/{partition}"
         output.show_result({"offsets": restored}, message, as_json=as_json)
         if not restored:
             raise CommandError(

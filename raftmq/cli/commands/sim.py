@@ -76,17 +76,17 @@ def sim(
         return
     source = source_hash()
     file = Results(results, source)
-    chosen = _choose(file.read(), seeds, start, resume=resume)
+    chosen = _choose_seeds(file.read(), seeds, start, resume=resume)
     summary = Summary(source)
     try:
-        is_whole = _run(chosen, jobs or os.cpu_count() or 1, summary, file)
+        is_whole = _run_seeds(chosen, jobs or os.cpu_count() or 1, summary, file)
     finally:
         recorded = file.write()
     shown = recorded if resume else summary
     if as_json:
         output.show_json({"clean": len(recorded.clean), **shown.as_json()})
     else:
-        _show(shown, recorded)
+        _show_summary(shown, recorded)
     if not is_whole:
         output.print_notice(
             f"interrupted: {summary.seeds:,} of {len(chosen):,} seeds were run; use --resume to continue"
@@ -97,17 +97,17 @@ def sim(
         raise typer.Exit(ExitCode.INTERRUPTED)
 
 
-def _choose(summary: Summary, number: int, start: int | None, *, resume: bool) -> Sequence[int]:
+def _choose_seeds(summary: Summary, number: int, start: int | None, *, resume: bool) -> Sequence[int]:
     first = start or 0
     if resume:
         return [seed for seed in range(first, first + number) if not summary.has(seed)]
     return summary.next_seeds(number) if start is None else range(first, first + number)
 
 
-def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bool:
+def _run_seeds(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bool:
     """Run one simulation per random seed. Return False if the user interrupted the batch before its end."""
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=output.notices, transient=True) as progress, _interruptible() as interrupted:
+    with Progress(*columns, console=output.notices, transient=True) as progress, _watch_stop_signals() as interrupted:
         task = progress.add_task("seeds", total=len(seeds))
         for result, seconds in run_batch(seeds, jobs):
             summary.add(result, seconds)
@@ -121,7 +121,7 @@ def _run(seeds: Sequence[int], jobs: int, summary: Summary, file: Results) -> bo
 
 
 @contextmanager
-def _interruptible() -> Iterator[Callable[[], bool]]:
+def _watch_stop_signals() -> Iterator[Callable[[], bool]]:
     """Yield a function that returns whether SIGINT or SIGTERM has arrived. A second signal exits immediately."""
     signals = signal.SIGINT, signal.SIGTERM
     received = []
@@ -139,11 +139,11 @@ def _interruptible() -> Iterator[Callable[[], bool]]:
             signal.signal(signal_number, before[signal_number])
 
 
-def _show(summary: Summary, recorded: Summary) -> None:
+def _show_summary(summary: Summary, recorded: Summary) -> None:
     output.show(output.table("Faults fired", ("fault", "#times"), sorted(summary.faults.items())))
     output.show(output.table("States reached", ("state", "#times"), sorted(summary.states.items())))
-    if summary.holes:
-        output.show(f"never reached: {', '.join(summary.holes)}")
+    if summary.coverage_gaps:
+        output.show(f"never reached: {', '.join(summary.coverage_gaps)}")
     for seed, error in sorted(summary.failures.items()):
         output.show(f"FAILED seed {seed}: {error}\n    raftmq sim --seed {seed}")
     output.show(

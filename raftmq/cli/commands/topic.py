@@ -25,16 +25,16 @@ from raftmq.cli.command_runner import (
 )
 from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.commands.cluster import take_snapshot
-from raftmq.cli.commands.cluster_operations import Mode, run_operation
+from raftmq.cli.commands.cluster_operations import ExecutionOptions, run_operation
 from raftmq.cli.commands.consume import json_line
-from raftmq.cli.offset_options import check_reached, cluster_time, start_of
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
 from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.monitoring import TopicSize
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
 from raftmq.errors import RaftmqError
-from raftmq.health.assessment import count_replicas
+from raftmq.health.assessment import format_replica_count
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
 UNTIERED_SIZE_WITHIN_S = 2.0
@@ -84,7 +84,7 @@ async def search(
         sys.stdout.buffer.write(json_line(record))
     sys.stdout.flush()
     more = ", and there may be more" if result.is_partial else ""
-    output.print_notice(f"{output.plural(len(result.records), 'record')} of {result.searched:,} searched{more}")
+    output.print_notice(f"{output.format_count(len(result.records), 'record')} of {result.searched:,} searched{more}")
 
 
 @app.command()
@@ -179,7 +179,7 @@ async def alter(
             await _confirm_fewer_replicas(target, name, replicas)
         await run_operation(
             target,
-            Mode(dry_run, no_wait),
+            ExecutionOptions(dry_run, no_wait),
             as_json,
             lambda cluster: cluster.change_replication_factor(name, replicas, validate_only=dry_run),
         )
@@ -369,15 +369,15 @@ def delete_records(
     as_json: JsonOption = False,
 ) -> Work:
     """Delete the oldest records of a topic. Asks for confirmation unless --yes is given."""
-    if start_of(before, datetime.now(UTC), "--before") == "earliest":
+    if parse_start_position(before, datetime.now(UTC), "--before") == "earliest":
         raise typer.BadParameter("there are no records before the earliest one", param_hint="--before")
     if not yes:
         confirm(f"Delete the records of topic '{name}' before {before}?")
 
     async def work() -> None:
         async with target.client() as client:
-            position = start_of(before, cluster_time(client), "--before")
-            await check_reached(client, name, position, partition, "--before")
+            position = parse_start_position(before, cluster_time(client), "--before")
+            await check_offset_not_past_end(client, name, position, partition, "--before")
             time = position if isinstance(position, datetime) else None
             bounds = await client.list_offsets(name, partition or None, appended_at=time)
             kept_from = position if isinstance(position, int) else None
@@ -433,5 +433,5 @@ def _format_topic(topic: TopicDescription) -> str:
     is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)
     what = "the latest record per key (compacted)" if topic.compacts else "records"
     kept = [f"{what} kept{'' if is_limited else ' forever'}"] if topic.compacts or not is_limited else []
-    counts = f"{output.plural(len(topic.partitions), 'partition')}, {count_replicas(topic)}"
+    counts = f"{output.format_count(len(topic.partitions), 'partition')}, {format_replica_count(topic)}"
     return f"topic {topic.name}: {', '.join((counts, f'min in sync {topic.min_in_sync_replicas}', *kept, *words))}"

@@ -29,7 +29,12 @@ async def list_transactions(
         listings = await client.transactions.list(*[state] if state else [])
 
     def row(entry: TransactionSummary) -> tuple[object, ...]:
-        return entry.id, entry.state, _open_for(entry.open_ms), f"{entry.producer_id}/{entry.producer_epoch}"
+        return (
+            entry.id,
+            entry.state,
+            _format_open_duration(entry.open_ms),
+            f"{entry.producer_id}/{entry.producer_epoch}",
+        )
 
     columns = ("id", "state", "#open for", "#producer/epoch")
     output.show_list(listings, columns, row, as_json=as_json, nothing="no transactions")
@@ -45,7 +50,8 @@ async def describe(target: Target, id: IdArgument, as_json: JsonOption = False) 
     if details.open_ms is not None:
         left_s = max(0, details.timeout_ms - details.open_ms) / 1000
         lines[0] += (
-            f" for {_open_for(details.open_ms)}; if its application does not end it, it is aborted in {left_s:,.0f} s"
+            f" for {_format_open_duration(details.open_ms)}; if its application does not end it, it is aborted in "
+            f"{left_s:,.0f} s"
         )
     if details.started_at_ms is not None:
         lines.append(
@@ -78,5 +84,5 @@ def abort(target: Target, id: IdArgument, yes: YesOption = False) -> Work:
     return work()
 
 
-def _open_for(open_ms: int | None) -> str:
+def _format_open_duration(open_ms: int | None) -> str:
     return "-" if open_ms is None else f"{open_ms / 1000:,.1f} s"

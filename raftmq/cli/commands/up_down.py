@@ -76,22 +76,22 @@ async def _start_cluster(config: Path, detach: bool) -> None:
         )
         return
     try:
-        problem = await _settle(cluster, started)
+        problem = await _wait_until_ready(cluster, started)
         if not detach:
             if problem is not None:
                 output.print_error(problem.message)
             with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM is the normal way to end this command
-                await _watch(cluster)
+                await _watch_cluster_status(cluster)
     except BaseException:
-        await _stop(cluster, started)
+        await _stop_nodes_in_turn(cluster, started)
         raise
     if detach:  # the nodes keep running, even if their state cannot be shown
-        await _announce(cluster, problem)
+        await _print_startup_status(cluster, problem)
     else:
-        await _stop(cluster, started)
+        await _stop_nodes_in_turn(cluster, started)
 
 
-async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> CommandError | None:
+async def _wait_until_ready(cluster: LocalCluster, started: tuple[NodeId, ...]) -> CommandError | None:
     """Wait until all nodes are ready.
 
     If a node is not ready but there is a controller, return the error instead of raising it, because the cluster may
@@ -112,7 +112,7 @@ async def _stop_cluster(config: Path, only: int | None) -> None:
     wanted = cluster.nodes if only is None else (cluster.config.host(only).node_id,)
     running = tuple(node for node in wanted if node in cluster.running)
     if running:
-        await _stop(cluster, running)
+        await _stop_nodes_in_turn(cluster, running)
     for node in wanted:
         if file := cluster.other_config_file(node):
             raise CommandError(
@@ -123,7 +123,7 @@ async def _stop_cluster(config: Path, only: int | None) -> None:
         output.print_notice("no nodes started by 'raftmq up' are running")
 
 
-async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
+async def _stop_nodes_in_turn(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
     """Stop nodes one at a time, so that each can transfer its leaderships to the remaining nodes."""
     killed = []
     for node in nodes:
@@ -139,7 +139,7 @@ async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
         )
 
 
-async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None:
+async def _print_startup_status(cluster: LocalCluster, problem: CommandError | None) -> None:
     """Print the cluster's status after a short wait for leader elections. Exits with code 1 if it is unavailable."""
     loop = asyncio.get_running_loop()
     began = loop.time()
@@ -165,13 +165,13 @@ def _show_console_address(cluster: LocalCluster) -> None:
             return
 
 
-async def _watch(cluster: LocalCluster) -> None:
+async def _watch_cluster_status(cluster: LocalCluster) -> None:
     """Show the cluster's status until Ctrl-C or SIGTERM cancels this task, or all nodes have exited."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:
-        with _display() as show:
+        with _status_display() as show:
             while cluster.running:
                 show(*await _current_status(cluster, client))
                 await asyncio.sleep(REFRESH_SECONDS)
@@ -179,7 +179,7 @@ async def _watch(cluster: LocalCluster) -> None:
 
 
 @contextmanager
-def _display() -> Iterator[Callable[[RenderableType, str], None]]:
+def _status_display() -> Iterator[Callable[[RenderableType, str], None]]:
     """Yield a function that displays the cluster's status.
 
     On a terminal, it redraws tables in place. Otherwise, it prints a line whenever the status changes.
@@ -211,4 +211,4 @@ async def _current_status(cluster: LocalCluster, client: Client) -> tuple[Render
     if ended:
         line += f"; {output.format_nodes(ended)} exited, see {cluster.log_file(ended[0])}"
     footer = Text(f"\nCtrl-C stops the nodes. Logs: {cluster.log_file(cluster.nodes[0]).parent}/*.log", style="dim")
-    return output.stack(status_formatting.render(snapshot), footer), line
+    return output.stack_vertically(status_formatting.render(snapshot), footer), line

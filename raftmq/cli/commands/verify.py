@@ -65,7 +65,7 @@ def verify(
             reports = [check(data_directory) for data_directory in (path, *process_directories(path).values())]
     except StorageRefused as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
-    is_sound = all(report.is_sound for report in reports)
+    is_sound = all(report.has_no_errors for report in reports)
     if as_json:
         host, *processes = map(report_to_json, reports)
         more = {"verdict": "sound" if is_sound else "damaged", "processes": processes} if processes else {}
@@ -99,7 +99,7 @@ def show(report: Report) -> None:
     for finding in report.findings:
         colour = "red" if finding.severity.value == "error" else "dim"
         output.show(f"[{colour}]{finding.severity.value}[/] {escape(finding.place)}: {escape(finding.text)}")
-    if report.is_sound:
+    if report.has_no_errors:
         output.show(Text("sound: nothing is lost or damaged", style="bold green"))
     else:
         errors = sum(finding.severity.value == "error" for finding in report.findings)
@@ -110,7 +110,7 @@ def report_to_json(report: Report) -> dict[str, object]:
     """Describe the report for ``--json``."""
     identity = report.identity
     return {
-        "verdict": "sound" if report.is_sound else "damaged",
+        "verdict": "sound" if report.has_no_errors else "damaged",
         "directory": str(report.directory),
         "node": None if identity is None else identity.node,
         "store": None if identity is None else f"{identity.store_id:x}",

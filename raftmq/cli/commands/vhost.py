@@ -33,7 +33,7 @@ async def create(
     """
     async with target.client() as client:
         await client.admin.create_virtual_host(name)
-        output.print_text(output.printable(f"created virtual host {name}"))
+        output.print_text(output.make_printable(f"created virtual host {name}"))
         if default_queue_type is not None:
             await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
 
@@ -44,7 +44,7 @@ async def alter(target: Target, name: NameArgument, default_queue_type: Annotate
     """Change the default queue type of a virtual host. Existing queues keep their type."""
     async with target.client() as client:
         await client.admin.alter_virtual_host(name, default_queue_type=default_queue_type.value)
-    output.print_text(output.printable(f"altered virtual host {name}"))
+    output.print_text(output.make_printable(f"altered virtual host {name}"))
 
 
 @app.command("list")
@@ -56,7 +56,7 @@ async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> Non
 
     def row(vhost: VirtualHostDescription) -> tuple[object, ...]:
         queue_type = vhost.default_queue_type or QueueType.CLASSIC.value
-        return output.printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges, queue_type
+        return output.make_printable(vhost.name), vhost.prefix, vhost.topics, vhost.exchanges, queue_type
 
     columns = ("virtual host", "prefix", "#topics", "#exchanges", "default queue type")
     output.show_list(vhosts, columns, row, as_json=as_json, nothing="no virtual hosts")
@@ -74,4 +74,4 @@ async def delete(
     """Delete a virtual host with its transient queues, policies and ACLs, and close its connections."""
     async with target.client() as client:
         await client.admin.delete_virtual_host(name, force=force)
-    output.print_text(output.printable(f"deleted virtual host {name}"))
+    output.print_text(output.make_printable(f"deleted virtual host {name}"))

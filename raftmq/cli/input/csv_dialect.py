@@ -56,12 +56,15 @@ def detect_layout(lines: Sequence[str], key: str | None, delimiter: str | None, 
     if len(lines) == above:
         return None
     blanks = {
-        candidate: _has_blanks(lines[above:], candidate) for candidate in ([delimiter] if delimiter else DELIMITERS)
+        candidate: _has_space_after_delimiter(lines[above:], candidate)
+        for candidate in ([delimiter] if delimiter else DELIMITERS)
     }
     tables: _Tables = {
-        candidate: _whole_rows(lines, candidate, above, blanks=bool(blanks[candidate])) for candidate in blanks
+        candidate: _parse_complete_rows(lines, candidate, above, blanks=bool(blanks[candidate])) for candidate in blanks
     }
-    if not final and any(not rows and _header_continues(lines[above], candidate) for candidate, rows in tables.items()):
+    if not final and any(
+        not rows and _is_multiline_header(lines[above], candidate) for candidate, rows in tables.items()
+    ):
         return None
     header = above
     if key is not None:
@@ -75,7 +78,7 @@ def detect_layout(lines: Sequence[str], key: str | None, delimiter: str | None, 
         return None
     rows = tables[chosen]
     if key is None:
-        _refuse_title(rows)
+        _reject_title_row(rows)
     elif rows and find(rows[0].fields, key) is None:
         raise missing_column_error(key, [name.strip() for name in rows[0].fields], rows[0].line + 1)
     return Layout(chosen, bool(blanks[chosen]), header)
@@ -126,7 +129,7 @@ def _find_header_row(rows: Sequence[_Row], key: str) -> int | None:
     return None
 
 
-def _refuse_title(rows: Sequence[_Row]) -> None:
+def _reject_title_row(rows: Sequence[_Row]) -> None:
     """Raise RowError if the first CSV row has three or more fields and only one is non-empty, since it may be a
     title instead of the header.
     """
@@ -164,10 +167,10 @@ def _choose_by_column_count(tables: _Tables, choose: Callable[[_Tables], str], *
         return choose({candidate: tables[candidate] for candidate in alike}) if final else None
     if alike:
         return alike[0]
-    return _by_most_rows(tables, several, plain)
+    return _choose_by_matching_rows(tables, several, plain)
 
 
-def _header_continues(first: str, delimiter: str) -> bool:
+def _is_multiline_header(first: str, delimiter: str) -> bool:
     """Return whether the first line ends inside a quoted column name."""
     try:
         next(csv.reader(feed_lines([first]), strict=True, delimiter=delimiter))
@@ -183,7 +186,7 @@ def _matches_column_count(row: _Row, header: _Row) -> bool:
     return len(row.fields) >= len(header.fields) and not any(row.fields[len(header.fields) :])
 
 
-def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
+def _choose_by_matching_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
     """Return the delimiter for which the most rows have as many fields as the header. Raises RowError if none fits."""
     fitting = {
         candidate: sum(_matches_column_count(row, tables[candidate][0]) for row in tables[candidate][1:])
@@ -197,7 +200,7 @@ def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
         return best
     if len(rows[0].fields) > 1:
         raise RowError(
-            f"found {len(rows[0].fields)} fields separated by {name_of(best)}, but the header has "
+            f"found {len(rows[0].fields)} fields separated by {delimiter_name(best)}, but the header has "
             f"{len(header.fields)}; if the file uses another delimiter, set it with --delimiter",
             rows[0].line + 1,
         )
@@ -218,7 +221,7 @@ def _likeliest_delimiter(tables: _Tables, blanks: Mapping[str, bool | None], key
         return best[0] if len(best) == 1 else "\t"
     first = next(iter(tables.values()))[0]
     raise RowError(
-        f"the delimiter could be {' or '.join(map(name_of, best))}: choose one with --delimiter", first.line + 1
+        f"the delimiter could be {' or '.join(map(delimiter_name, best))}: choose one with --delimiter", first.line + 1
     )
 
 
@@ -235,14 +238,14 @@ def _wrong_delimiter_score(rows: Sequence[_Row], *, has_blanks: bool) -> tuple[f
     return halves / len(fields), spaced / len(behind)
 
 
-def name_of(delimiter: str) -> str:
+def delimiter_name(delimiter: str) -> str:
     return DELIMITERS.get(delimiter, repr(delimiter))
 
 
 # -- rows --------------------------------------------------------------------------------------------------------------
 
 
-def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
+def _has_space_after_delimiter(lines: Sequence[str], delimiter: str) -> bool | None:
     """Return whether the CSV file has a padding space after each delimiter, as in ``a, b, c``.
 
     If only the header's names begin with spaces, those belong to the names. Returns None if more lines are needed to
@@ -273,7 +276,7 @@ def feed_lines(lines: Iterable[str]) -> Iterator[str]:
     raise IncompleteRow
 
 
-def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
+def _parse_complete_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Row]:
     """Parse the non-empty rows, stopping at the first that is incomplete or invalid with this delimiter."""
     rows = []
     reader = csv.reader(feed_lines(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)

@@ -15,15 +15,15 @@ from raftmq.cli.input.csv_dialect import (
     SEP_LINE,
     IncompleteRow,
     Layout,
+    delimiter_name,
     detect_layout,
     feed_lines,
     find,
     missing_column_error,
-    name_of,
 )
 from raftmq.cli.input.csv_quoting import OFTEN_UNQUOTED, Quoting, detect_quoting
 from raftmq.cli.input.line_splitter import Note, RowError, decode_line
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 
 if TYPE_CHECKING:
     from _csv import Dialect
@@ -59,87 +59,98 @@ class CsvTable:
         self.key = key
         """Name of the column with the key. Once the header is read, the name is spelled as there."""
         self._delimiter = delimiter
-        self._exact = exact
-        self._note = note
+        self._is_plain_csv = exact
+        self._print_notice = note
         self._layout = Layout(delimiter or ",") if exact else None
         self._quoting: Quoting = "csv" if exact and quoting == "auto" else quoting
-        self._undecided: list[str] = []
+        self._lines_awaiting_quoting: list[str] = []
         """Lines that are held back until it is known whether their quotes enclose fields."""
-        self._unquoted_at = 0
+        self._first_unquoted_line = 0
         """The first line whose quotes were removed while the quoting was unknown, or 0."""
-        self._dialect = _dialect(self._layout or Layout(), self._quoting)
-        self._head: list[str] = []
+        self._dialect = _build_dialect(self._layout or Layout(), self._quoting)
+        self._lines_awaiting_layout: list[str] = []
         """The first lines, until the layout is known."""
         self._columns: list[str] | None = None
         self._header_line = ""
         """The header line, which concatenated files repeat. It is empty if the header spans several lines."""
-        self._nameless = 0
+        self._unnamed_column_count = 0
         """Number of columns without a name after the last column with a name."""
-        self._line = 0
-        self._begun: list[str] = []
+        self._line_number = 0
+        self._partial_row_lines: list[str] = []
         """Lines of a row whose quoted field has not ended yet."""
-        self._begun_size = 0
-        self._begun_at = 0
-        self._empty_rows = 0
+        self._partial_row_size = 0
+        self._row_start_line = 0
+        self._empty_row_count = 0
 
     def feed_line(self, line: bytes) -> list[dict[str, str]]:
         """Read the next line, and return the rows that it completes. Raises RowError with the number of the line."""
-        self._line += 1
+        self._line_number += 1
         try:
             return self._parse_line(line)
         except RowError as error:
-            error.line = error.line or self._line
+            error.line = error.line or self._line_number
             raise
 
     def _parse_line(self, line: bytes) -> list[dict[str, str]]:
         text = decode_line(line) + "\n"
-        if self._line == 1:
+        if self._line_number == 1:
             text = text.removeprefix(_MARK)
         if self._layout is not None:
             return self._parse_next_rows(text)
-        self._head.append(text)
-        long = len(self._head) >= HEAD_LINES_MAX or sum(map(len, self._head)) >= HEAD_CHARACTERS_MAX
-        return self._begin(final=long)
+        self._lines_awaiting_layout.append(text)
+        long = (
+            len(self._lines_awaiting_layout) >= HEAD_LINES_MAX
+            or sum(map(len, self._lines_awaiting_layout)) >= HEAD_CHARACTERS_MAX
+        )
+        return self._detect_layout_and_parse(final=long)
 
     def end(self) -> list[dict[str, str]]:
         """Return the last rows, at the end of the file. Raises RowError if a quoted field has not ended."""
-        rows = self._begin(final=True) if self._layout is None and self._head else []
-        if self._undecided:
+        rows = self._detect_layout_and_parse(final=True) if self._layout is None and self._lines_awaiting_layout else []
+        if self._lines_awaiting_quoting:
             rows += self._decide_quoting(final=True)
-        if self._begun:
+        if self._partial_row_lines:
             raise RowError(f"the file ends within a quoted field{self._row_start_note()}{_QUOTING_HINT}")
-        if self._empty_rows:
-            self._note(f"skipped {self._empty_rows:,} empty rows")
+        if self._empty_row_count:
+            self._print_notice(f"skipped {self._empty_row_count:,} empty rows")
         return rows
 
-    def _begin(self, *, final: bool) -> list[dict[str, str]]:
+    def _detect_layout_and_parse(self, *, final: bool) -> list[dict[str, str]]:
         """Buffer the first lines until the CSV dialect is detected, and then return their rows."""
-        sample = [line.replace('"', "'") for line in self._head] if self._quoting == "none" else self._head
+        sample = (
+            [line.replace('"', "'") for line in self._lines_awaiting_layout]
+            if self._quoting == "none"
+            else self._lines_awaiting_layout
+        )
         self._layout = detect_layout(sample, self.key, self._delimiter, final=final)
         if self._layout is None:
             return []
-        self._dialect = _dialect(self._layout, self._quoting)
+        self._dialect = _build_dialect(self._layout, self._quoting)
         if self._layout.delimiter not in (",", self._delimiter):
-            self._note(f"its columns are separated by {name_of(self._layout.delimiter)}")
+            self._print_notice(f"its columns are separated by {delimiter_name(self._layout.delimiter)}")
         if self._layout.blanks:
-            self._note("ignoring the spaces after delimiters")
-        above = "".join(line for line in self._head[: self._layout.skipped] if not SEP_LINE.fullmatch(line))
+            self._print_notice("ignoring the spaces after delimiters")
+        above = "".join(
+            line for line in self._lines_awaiting_layout[: self._layout.skipped] if not SEP_LINE.fullmatch(line)
+        )
         if title := above.strip(f"{self._layout.delimiter} \r\n"):
-            self._note(f"the header is line {self._layout.skipped + 1}; skipping the text above it: {title[:60]!r}")
+            self._print_notice(
+                f"the header is line {self._layout.skipped + 1}; skipping the text above it: {title[:60]!r}"
+            )
         rows = []
-        head = self._head[self._layout.skipped :]
-        self._head = []
-        self._line = self._layout.skipped
+        head = self._lines_awaiting_layout[self._layout.skipped :]
+        self._lines_awaiting_layout = []
+        self._line_number = self._layout.skipped
         for text in head:
-            self._line += 1
+            self._line_number += 1
             rows += self._parse_next_rows(text)
         return rows
 
     def _parse_next_rows(self, text: str) -> list[dict[str, str]]:
-        if self._quoting == "auto" and (self._undecided or '"' in text):
+        if self._quoting == "auto" and (self._lines_awaiting_quoting or '"' in text):
             columns = self._columns or ()  # there are none yet if the header itself has quotes
             if self._dialect.delimiter in OFTEN_UNQUOTED and len(columns) > 1:
-                self._undecided.append(text)
+                self._lines_awaiting_quoting.append(text)
                 return self._decide_quoting(final=False)
             self._quoting = "csv"
         return self._parse(text)
@@ -151,48 +162,56 @@ class CsvTable:
         assert self._layout is not None
         assert self._columns is not None
         delimiter = self._layout.delimiter
-        first = self._line - len(self._undecided) + 1
-        quoting = detect_quoting(self._undecided, delimiter, len(self._columns) + self._nameless, final=final)
+        first = self._line_number - len(self._lines_awaiting_quoting) + 1
+        quoting = detect_quoting(
+            self._lines_awaiting_quoting, delimiter, len(self._columns) + self._unnamed_column_count, final=final
+        )
         if quoting is None:
             return []
-        held = self._undecided
-        self._undecided = []
-        if quoting == "auto" and not self._unquoted_at and f'{delimiter}"' in delimiter + held[0]:
-            self._unquoted_at = first
-            self._note(f"removing the quotes around fields, first in line {first}; use --quoting none to keep them")
+        held = self._lines_awaiting_quoting
+        self._lines_awaiting_quoting = []
+        if quoting == "auto" and not self._first_unquoted_line and f'{delimiter}"' in delimiter + held[0]:
+            self._first_unquoted_line = first
+            self._print_notice(
+                f"removing the quotes around fields, first in line {first}; use --quoting none to keep them"
+            )
         elif quoting == "none":
-            if self._unquoted_at:
+            if self._first_unquoted_line:
                 raise RowError(
                     "inconsistent quoting: a quote is an ordinary character here, but quotes enclose a field in line "
-                    f"{self._unquoted_at}; choose with --quoting none or --quoting csv",
+                    f"{self._first_unquoted_line}; choose with --quoting none or --quoting csv",
                     first,
                 )
-            self._note(f"reading quotes as ordinary characters because of line {first}; --quoting csv overrides this")
-            self._dialect = _dialect(self._layout, quoting)
+            self._print_notice(
+                f"reading quotes as ordinary characters because of line {first}; --quoting csv overrides this"
+            )
+            self._dialect = _build_dialect(self._layout, quoting)
         self._quoting = quoting
         rows = []
-        self._line = first - 1
+        self._line_number = first - 1
         for text in held:
-            self._line += 1
+            self._line_number += 1
             rows += self._parse(text)
         return rows
 
     def _parse(self, text: str) -> list[dict[str, str]]:
-        if text.startswith(_MARK) and not self._begun and not self._exact:
+        if text.startswith(_MARK) and not self._partial_row_lines and not self._is_plain_csv:
             text = text.removeprefix(_MARK)
             if text == self._header_line:
-                self._note(f"skipping line {self._line}, which repeats the header after a byte order mark")
+                self._print_notice(
+                    f"skipping line {self._line_number}, which repeats the header after a byte order mark"
+                )
                 return []
         try:
             # The line starts inside a quoted field. With a quote prepended, it alone shows whether the field ends.
-            fields = _parse_first_row(['"' + text] if self._begun else [text], self._dialect)
-            if self._begun:
-                fields = _parse_first_row([*self._begun, text], self._dialect)
+            fields = _parse_first_row(['"' + text] if self._partial_row_lines else [text], self._dialect)
+            if self._partial_row_lines:
+                fields = _parse_first_row([*self._partial_row_lines, text], self._dialect)
         except IncompleteRow:
-            self._begun_at = self._begun_at if self._begun else self._line
-            self._begun.append(text)
-            self._begun_size += len(text.encode()) - 1
-            if self._begun_size > ROW_BYTES_MAX:
+            self._row_start_line = self._row_start_line if self._partial_row_lines else self._line_number
+            self._partial_row_lines.append(text)
+            self._partial_row_size += len(text.encode()) - 1
+            if self._partial_row_size > ROW_BYTES_MAX:
                 raise RowError(
                     f"the row has more than {ROW_BYTES_MAX:,} bytes within quotes{self._row_start_note()}"
                 ) from None
@@ -204,14 +223,14 @@ class CsvTable:
                 if "new-line" in str(error)
                 else str(error)
             )
-            raise RowError(f"{reason}{self._row_start_note() if self._begun else ''}{hint}") from None
-        is_one_line = not self._begun
-        self._begun = []
-        self._begun_size = 0
+            raise RowError(f"{reason}{self._row_start_note() if self._partial_row_lines else ''}{hint}") from None
+        is_one_line = not self._partial_row_lines
+        self._partial_row_lines = []
+        self._partial_row_size = 0
         if self._columns is not None and len(fields) == len(self._columns) and any(fields):
             return [dict(zip(self._columns, fields, strict=True))]
-        if not fields or (is_one_line and not self._exact and self._is_empty(text)):
-            self._empty_rows += text.strip() != ""
+        if not fields or (is_one_line and not self._is_plain_csv and self._is_empty_row(text)):
+            self._empty_row_count += text.strip() != ""
             return []
         if self._columns is None:
             self._header_line = text if is_one_line else ""
@@ -219,25 +238,25 @@ class CsvTable:
             return []
         return [self._build_row(fields, self._columns)]
 
-    def _is_empty(self, text: str) -> bool:
+    def _is_empty_row(self, text: str) -> bool:
         """Return whether all fields are empty and unquoted. In a single-column table, spaces count as text."""
         assert self._layout is not None
-        only = self._columns is not None and len(self._columns) + self._nameless == 1
+        only = self._columns is not None and len(self._columns) + self._unnamed_column_count == 1
         return not text.strip("\r\n" if only else f"{self._layout.delimiter} \t\r\n")
 
     def _row_start_note(self) -> str:
-        return f", in a row that begins in line {self._begun_at}"
+        return f", in a row that begins in line {self._row_start_line}"
 
     def _parse_header(self, fields: list[str]) -> list[str]:
         names = fields
-        if not self._exact:
+        if not self._is_plain_csv:
             stripped = [name.strip() for name in fields]
             while len(stripped) > 1 and not stripped[-1]:
                 stripped.pop()
-            self._nameless = len(fields) - len(stripped)
+            self._unnamed_column_count = len(fields) - len(stripped)
             if len(set(stripped)) == len(stripped):
                 if stripped != fields[: len(stripped)]:
-                    self._note("ignoring the spaces around column names")
+                    self._print_notice("ignoring the spaces around column names")
                 names = stripped
             else:
                 names = fields[: len(stripped)]
@@ -245,7 +264,7 @@ class CsvTable:
             what = f"a column {twice[0]!r} more than once" if twice[0] else "more than one column without a name"
             raise RowError(f"the header has {what}")
         if self.key is not None:
-            if not self._exact:
+            if not self._is_plain_csv:
                 column = find(names, self.key)
             elif self.key in names:
                 column = self.key
@@ -254,22 +273,22 @@ class CsvTable:
             if column is None:
                 raise missing_column_error(self.key, names)
             if column.strip() != self.key.strip():
-                self._note(f"the key is column {column!r}")
+                self._print_notice(f"the key is column {column!r}")
             self.key = column
         return names
 
     def _build_row(self, fields: list[str], columns: list[str]) -> dict[str, str]:
         count = len(columns)
-        more = [] if self._exact else fields[count:]
+        more = [] if self._is_plain_csv else fields[count:]
         row = dict(zip(columns, fields, strict=False))
         if len(fields) - len(more) == count and not any(more):
             return row
-        if len(more) == self._nameless == 1 and "" not in row:
+        if len(more) == self._unnamed_column_count == 1 and "" not in row:
             return row | {"": more[0]}
-        raise RowError(f"the row has {plural(len(fields), 'field')}, but the header has {count}")
+        raise RowError(f"the row has {format_count(len(fields), 'field')}, but the header has {count}")
 
 
-def _dialect(layout: Layout, quoting: Quoting) -> Dialect:
+def _build_dialect(layout: Layout, quoting: Quoting) -> Dialect:
     """Build the ``csv`` dialect for a layout once per file, because ``csv`` would otherwise build one per row."""
     quote = None if quoting == "none" else '"'
     return csv.reader(

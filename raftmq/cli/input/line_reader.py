@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftmq.cli import output
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.input.line_splitter import Lines, Note, ReadOptions, RowError, check_utf8
+from raftmq.cli.input.line_splitter import LineSplitter, Note, ReadOptions, RowError, check_utf8
 
 STDIN = Path("-")
 CHUNK_BYTES = 64 * 1024
@@ -41,7 +41,7 @@ async def read_lines(
         if is_known_text and file != STDIN and file.is_file():
             await _check_encoding(file, reading, unpacks=unpacks)
         note = notice_printer(file, quiet=quiet)
-        lines = Lines(reading, note, is_stream=file == STDIN)
+        lines = LineSplitter(reading, note, is_stream=file == STDIN)
         try:
             async for chunk in _read_chunks_ahead(file, unpacks=unpacks, note=note):
                 if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
@@ -51,7 +51,7 @@ async def read_lines(
             for batch in lines.end():
                 yield batch
         except RowError as error:
-            raise report_row_errors(file, error) from None
+            raise row_error_to_command_error(file, error) from None
 
 
 async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) -> None:
@@ -60,7 +60,7 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
     The first non-ASCII character may be thousands of rows down. Failing there would make the user send the earlier rows
     twice.
     """
-    lines = Lines(reading, lambda _: None)
+    lines = LineSplitter(reading, lambda _: None)
     number = 0
     try:
         async for chunk in _read_chunks_ahead(file, unpacks=unpacks):
@@ -70,7 +70,7 @@ async def _check_encoding(file: Path, reading: ReadOptions, *, unpacks: bool) ->
         for batch in lines.end():
             check_utf8(batch, number)
     except RowError as error:
-        raise report_row_errors(file, error) from None
+        raise row_error_to_command_error(file, error) from None
 
 
 def notice_printer(file: Path, *, quiet: bool = False) -> Note:
@@ -78,7 +78,7 @@ def notice_printer(file: Path, *, quiet: bool = False) -> Note:
     return lambda message: None if quiet else output.print_notice(f"{file}: {message}")
 
 
-def report_row_errors(file: Path, error: RowError, line: int | None = None) -> CommandError:
+def row_error_to_command_error(file: Path, error: RowError, line: int | None = None) -> CommandError:
     """Convert a parse error to a CommandError with the file name and line number, which defaults to `line`."""
     at = error.line or line
     return CommandError(f"{file}{'' if at is None else f', line {at}'}: {error}", code=ExitCode.USAGE)
@@ -110,12 +110,12 @@ class _PrefixedStream:
     """A stream that returns its already-read first bytes again. `read` returns available data without waiting."""
 
     def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:
-        self._head = head
+        self._prefix = head
         self._read = read
 
     def read(self, size: int, /) -> bytes:
-        chunk = self._head[:size] or self._read(size)
-        self._head = self._head[size:]
+        chunk = self._prefix[:size] or self._read(size)
+        self._prefix = self._prefix[size:]
         return chunk
 
     def seek(self, _: int, /) -> int:
@@ -152,15 +152,15 @@ class _ReadAheadQueue:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._items: asyncio.Queue[Item] = asyncio.Queue()
-        self._slots = threading.Semaphore(_CHUNKS_AHEAD)
-        self._is_left = False
+        self._free_slots = threading.Semaphore(_CHUNKS_AHEAD)
+        self._is_abandoned = False
 
     def put(self, item: Item) -> bool:
         """Add an item from the file-reading thread, blocking while the queue is full. Return False if reading should
         stop.
         """
-        self._slots.acquire()
-        if self._is_left:
+        self._free_slots.acquire()
+        if self._is_abandoned:
             return False
         try:
             self._loop.call_soon_threadsafe(self._items.put_nowait, item)
@@ -170,13 +170,13 @@ class _ReadAheadQueue:
 
     async def get(self) -> Item:
         item = await self._items.get()
-        self._slots.release()
+        self._free_slots.release()
         return item
 
     def stop_reading(self) -> None:
         """Tell the file-reading thread to stop, because no more chunks are needed."""
-        self._is_left = True
-        self._slots.release()
+        self._is_abandoned = True
+        self._free_slots.release()
 
 
 def _read_into_queue(descriptor: int, unpacks: bool, note: Note, ahead: _ReadAheadQueue) -> None:

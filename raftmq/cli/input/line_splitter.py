@@ -116,64 +116,64 @@ def check_utf8(lines: list[bytes], before: int) -> None:
             raise
 
 
-class Lines:
+class LineSplitter:
     """Splits the bytes of one file into lines, without their line endings. It buffers at most one line."""
 
     def __init__(self, reading: ReadOptions, note: Note, *, is_stream: bool = False) -> None:
-        self._reading = reading
+        self._read_options = reading
         self._is_stream = is_stream
         """Whether the input is a stream. CR LF then loses its CR only with a byte order mark or --encoding."""
-        self._is_marked = False
-        self._note = note
-        self._begun = False
+        self._has_bom = False
+        self._print_notice = note
+        self._is_encoding_known = False
         """Whether the encoding is known."""
         self._decoder: codecs.IncrementalDecoder | None = None
         self._codec = ""
-        self._head = b""
+        self._bytes_awaiting_encoding = b""
         """Bytes that came before the encoding was known."""
-        self._rest = bytearray()
+        self._partial_line = bytearray()
         """Bytes of the line that has not ended yet, in UTF-8."""
-        self._searched = 0
+        self._searched_byte_count = 0
         """This many bytes of the first line are known to contain no line ending."""
-        self._end: bytes | None = b"\n" if reading.exact or not reading.is_text else None
+        self._line_ending: bytes | None = b"\n" if reading.exact or not reading.is_text else None
         """The line ending, or None until it is detected from the first line."""
         self._drops_cr: bool | None = False if reading.exact or reading.is_text else None
         """Whether a trailing CR is removed from plain lines, or None until it is detected from the first line."""
-        self._number = 0
+        self._line_number = 0
 
     @property
     def is_new(self) -> bool:
         """Whether no input has been received yet."""
-        return not self._begun and not self._head
+        return not self._is_encoding_known and not self._bytes_awaiting_encoding
 
     def feed(self, chunk: bytes) -> Iterator[list[bytes]]:
         """Yield the lines that a chunk completes. An invalid line raises RowError after the earlier lines."""
-        if not self._begun:
-            self._head += chunk
-            if not self._begin(final=False):
+        if not self._is_encoding_known:
+            self._bytes_awaiting_encoding += chunk
+            if not self._select_encoding(final=False):
                 return
-            chunk = self._head
-            self._head = b""
+            chunk = self._bytes_awaiting_encoding
+            self._bytes_awaiting_encoding = b""
         yield from self._split_lines(chunk, final=False)
 
     def end(self) -> Iterator[list[bytes]]:
         """Yield the last line, at the end of the file, if it has no line end. Raises RowError."""
-        if not self._begun:
-            self._begin(final=True)
-        yield from self._split_lines(self._head, final=True)
-        if self._rest:
-            if self._number == 0 and not self._reading.is_text and not self._reading.exact:
+        if not self._is_encoding_known:
+            self._select_encoding(final=True)
+        yield from self._split_lines(self._bytes_awaiting_encoding, final=True)
+        if self._partial_line:
+            if self._line_number == 0 and not self._read_options.is_text and not self._read_options.exact:
                 self._report_lone_cr()
-            yield self._normalize_lines([bytes(self._rest)], final=True)
+            yield self._normalize_lines([bytes(self._partial_line)], final=True)
 
     # -- encoding ----------------------------------------------------------------------------------------------------
 
-    def _begin(self, *, final: bool) -> bool:
+    def _select_encoding(self, *, final: bool) -> bool:
         """Find out the encoding, and remove the byte order mark. Returns False if that needs more bytes."""
-        reading = self._reading
-        head = self._head
+        reading = self._read_options
+        head = self._bytes_awaiting_encoding
         if reading.exact and reading.encoding is None:
-            self._begun = True
+            self._is_encoding_known = True
             return True
         is_short = len(head) < 4 and b"\n" not in head and reading.is_text
         if not final and (is_short or any(mark != head and mark.startswith(head) for mark in _MARKS)):
@@ -197,13 +197,13 @@ class Lines:
                 codec = ""
         if mark and reading.encoding is None and not (reading.is_text and mark == UTF8_MARK):
             kept = "" if reading.is_text else "; --exact leaves every byte as it is"
-            self._note(f"read as {codec.upper()}, as its byte order mark says{kept}")
+            self._print_notice(f"read as {codec.upper()}, as its byte order mark says{kept}")
         if codec and not (codec == "utf-8" and reading.encoding is None):
             self._decoder = codecs.getincrementaldecoder(codec)()
             self._codec = codec
-        self._head = head[len(mark) :]
-        self._is_marked = bool(mark)
-        self._begun = True
+        self._bytes_awaiting_encoding = head[len(mark) :]
+        self._has_bom = bool(mark)
+        self._is_encoding_known = True
         return True
 
     def _detect_encoding(self, head: bytes) -> str:
@@ -218,7 +218,7 @@ class Lines:
             (head[:1] == b"\0", head[1:2] == b"\0"), ""
         )
         if codec:
-            self._note(f"read as {codec.upper()}: every other byte is 0")
+            self._print_notice(f"read as {codec.upper()}: every other byte is 0")
         return codec
 
     def _decode_chunk(self, chunk: bytes, *, final: bool) -> tuple[bytes, RowError | None]:
@@ -235,31 +235,33 @@ class Lines:
 
     def _split_lines(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
         chunk, fault = self._decode_chunk(chunk, final=final)
-        searched = len(self._rest)
-        self._rest += chunk  # search only new bytes, because a long line arrives in many chunks
-        if self._end is None:
-            self._end = _detect_line_ending(self._rest, self._searched, final=final or fault is not None)
+        searched = len(self._partial_line)
+        self._partial_line += chunk  # search only new bytes, because a long line arrives in many chunks
+        if self._line_ending is None:
+            self._line_ending = _detect_line_ending(
+                self._partial_line, self._searched_byte_count, final=final or fault is not None
+            )
             if kept := chunk.rstrip(b"\r"):
-                self._searched = searched + len(kept)
+                self._searched_byte_count = searched + len(kept)
             searched = 0
-            if self._end == b"\r":
-                self._note("its lines end in CR, as on old Macs")
-        if self._end and self._rest.find(self._end, searched) >= 0:
-            *lines, rest = bytes(self._rest).split(self._end)
-            self._rest = bytearray(rest)
+            if self._line_ending == b"\r":
+                self._print_notice("its lines end in CR, as on old Macs")
+        if self._line_ending and self._partial_line.find(self._line_ending, searched) >= 0:
+            *lines, rest = bytes(self._partial_line).split(self._line_ending)
+            self._partial_line = bytearray(rest)
             finished = self._normalize_lines(lines)
-            self._number += len(lines)
+            self._line_number += len(lines)
             yield finished
         if fault is not None:
-            fault.line = self._number + 1
+            fault.line = self._line_number + 1
             raise fault
-        if len(self._rest) > LINE_BYTES_MAX:
-            raise RowError(f"the line has more than {LINE_BYTES_MAX:,} bytes", self._number + 1)
+        if len(self._partial_line) > LINE_BYTES_MAX:
+            raise RowError(f"the line has more than {LINE_BYTES_MAX:,} bytes", self._line_number + 1)
 
     def _normalize_lines(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
         if self._drops_cr is None and not final:
             self._drops_cr = self._is_cr_lf(lines[0])
-        if self._is_marked and not self._reading.is_text:  # concatenated files each have a byte order mark
+        if self._has_bom and not self._read_options.is_text:  # concatenated files each have a byte order mark
             lines = [line.removeprefix(UTF8_MARK) for line in lines]
         return [line.removesuffix(b"\r") for line in lines] if self._drops_cr else lines
 
@@ -267,16 +269,16 @@ class Lines:
         """Decide from the first line whether to strip CR LF line endings, and tell the user if the line has one."""
         if not first.endswith(b"\r") or _NO_TEXT.search(first[:-1].decode("latin-1")):
             return False
-        if self._is_stream and not self._is_marked and self._reading.encoding is None:
-            self._note("its lines end in CR LF, and the CR is sent with them; --encoding utf-8 removes it")
+        if self._is_stream and not self._has_bom and self._read_options.encoding is None:
+            self._print_notice("its lines end in CR LF, and the CR is sent with them; --encoding utf-8 removes it")
             return False
-        self._note("its lines end in CR LF, and are sent without the CR; --exact leaves every byte as it is")
+        self._print_notice("its lines end in CR LF, and are sent without the CR; --exact leaves every byte as it is")
         return True
 
     def _report_lone_cr(self) -> None:
-        text = self._rest.decode("latin-1")
+        text = self._partial_line.decode("latin-1")
         if "\r" in text[:-1] and not _NO_TEXT.search(text):
-            self._note(
+            self._print_notice(
                 "the input is a single line that contains CR. If these are line endings, convert them to LF with tr "
                 "or dos2unix -c mac"
             )
@@ -312,10 +314,10 @@ def _detect_line_ending(text: bytearray, searched: int, *, final: bool) -> bytes
         return None
     if match[0] == b"\n" or text[match.end() : match.end() + 1] == b"\n":
         return b"\n"
-    return b"\r" if _is_whole(bytes(text[: match.start()])) else b"\n"
+    return b"\r" if _is_complete_row(bytes(text[: match.start()])) else b"\n"
 
 
-def _is_whole(row: bytes) -> bool:
+def _is_complete_row(row: bytes) -> bool:
     if not row.lstrip().startswith((b"{", b"[")):
         return row.count(b'"') % 2 == 0
     try:

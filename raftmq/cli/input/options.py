@@ -11,7 +11,7 @@ import typer
 
 from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.line_splitter import ReadOptions, argument_bytes, canonical_encoding
-from raftmq.cli.time_options import When, when_option
+from raftmq.cli.time_options import FutureTime, parse_future_time_option
 from raftmq.client import NewRecord
 
 FilesArgument = Annotated[
@@ -88,12 +88,12 @@ HeaderOption = Annotated[
 ]
 
 
-class Extras(NamedTuple):
+class RecordAttributes(NamedTuple):
     """The headers, times and priority that every record gets in addition to its key and value."""
 
     headers: list[tuple[str, bytes]]
-    deliver_at: When | None = None
-    expires_at: When | None = None
+    deliver_at: FutureTime | None = None
+    expires_at: FutureTime | None = None
     priority: int = 0
 
     def record(self, value: bytes | None, key: bytes | None, now_ms: int) -> NewRecord:
@@ -109,7 +109,7 @@ class Extras(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ExtrasOptions:
+class RecordAttributeOptions:
     """These options set the headers, priority and delivery times of records."""
 
     header: HeaderOption = None
@@ -139,10 +139,13 @@ class ExtrasOptions:
         ),
     ] = None
 
-    def parse(self) -> Extras:
+    def parse(self) -> RecordAttributes:
         """Parse the options. Raises typer.BadParameter."""
-        times = when_option(self.deliver_at, "--deliver-at"), when_option(self.expires_at, "--expires-at")
-        return Extras(parse_headers(self.header), *times, self.priority)
+        times = (
+            parse_future_time_option(self.deliver_at, "--deliver-at"),
+            parse_future_time_option(self.expires_at, "--expires-at"),
+        )
+        return RecordAttributes(parse_headers(self.header), *times, self.priority)
 
 
 def parse_headers(options: Iterable[str] | None) -> list[tuple[str, bytes]]:

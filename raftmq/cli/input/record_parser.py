@@ -50,7 +50,7 @@ class Input:
     """Whether each line of text is a key for which a tombstone is sent."""
     quoting: Quoting = "auto"
 
-    def parser(self, note: Note = lambda _: None) -> Parser:
+    def create_parser(self, note: Note = lambda _: None) -> Parser:
         """Create a parser for one file. It calls `note` with notices for the user."""
         exact = self.reading.exact
         match self.form:
@@ -59,11 +59,12 @@ class Input:
             case "text":
                 return Parser(lambda line: [split(line, self.separator)])
             case "json":
-                return Parser(lambda line: _json_rows(line, self.key, exact=exact))
+                return Parser(lambda line: _json_line_to_records(line, self.key, exact=exact))
             case "csv":
                 table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
                 return Parser(
-                    lambda line: _csv_rows(table, table.feed_line(line)), lambda: _csv_rows(table, table.end())
+                    lambda line: _csv_rows_to_records(table, table.feed_line(line)),
+                    lambda: _csv_rows_to_records(table, table.end()),
                 )
 
 
@@ -81,7 +82,7 @@ def split(line: bytes, separator: bytes) -> Row:
     return None, line
 
 
-def json_fields(line: bytes) -> dict[str, object]:
+def parse_json_object(line: bytes) -> dict[str, object]:
     """Parse the JSON object of a line. Raises RowError."""
     try:
         fields = json.loads(line)
@@ -116,14 +117,14 @@ def _to_record_key(value: object) -> bytes | None:
         raise RowError(f"the key {json.dumps(text)} is not valid Unicode: it contains an unpaired surrogate") from None
 
 
-def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
+def _json_line_to_records(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
     """Convert a JSON line to a record whose value is the line itself, without re-encoding it."""
     line = line.strip()
     if not exact:
         line = line.removeprefix(UTF8_MARK)  # concatenated files have one in the middle
     if not line:
         return []
-    fields = json_fields(line)
+    fields = parse_json_object(line)
     if key is None:
         return [(None, line)]
     if key not in fields:
@@ -131,7 +132,7 @@ def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
     return [(_to_record_key(fields[key]), line)]
 
 
-def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
+def _csv_rows_to_records(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
     """Convert each CSV row to a record whose value is a JSON object, keyed by column name."""
     return [
         (

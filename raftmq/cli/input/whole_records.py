@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from raftmq.cli.input import line_reader
 from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.record_parser import json_fields
+from raftmq.cli.input.record_parser import parse_json_object
 from raftmq.core.records.header_signatures import SEAL_HEADERS
 
 
@@ -35,12 +35,12 @@ async def read_records(files: Sequence[Path], *, quiet: bool = False) -> AsyncIt
                     if line.strip():
                         yield parse(line)
                 except RowError as error:
-                    raise line_reader.report_row_errors(file, error, number) from None
+                    raise line_reader.row_error_to_command_error(file, error, number) from None
 
 
 def parse(line: bytes) -> WholeRecord:
     """Convert a line to a record. Seals are left out, because only a node may set them. Raises RowError."""
-    fields = json_fields(line)
+    fields = parse_json_object(line)
     if "value" not in fields and "value_base64" not in fields:
         raise RowError("a record needs the field value or value_base64")
     headers = fields.get("headers", [])

@@ -79,7 +79,7 @@ class Endpoint:
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
-            connector=status_line.Connector(),
+            connector=status_line.HeadCapturingConnector(),
             response_class=status_line.Response,
             proxy=self._proxy,
             timeout=aiohttp.ClientTimeout(),

@@ -40,18 +40,18 @@ class SecretFile(ABC):
     def __init__(self, path: Path) -> None:
         self._path = path
         self._secrets = self._read()
-        self._can_change = path.is_file()  # a pipe can be read only once
-        self._problem = ""
+        self._is_reloadable = path.is_file()  # a pipe can be read only once
+        self._last_read_error = ""
 
     def current(self) -> Sequence[bytes]:
         """Reread the file, so that secrets can be rotated. While it is invalid, the previous ones stay in use."""
         try:
-            if self._can_change:
+            if self._is_reloadable:
                 self._secrets = self._read()
-                self._problem = ""
+                self._last_read_error = ""
         except ValueError as error:
-            if str(error) != self._problem:
-                self._problem = str(error)
+            if str(error) != self._last_read_error:
+                self._last_read_error = str(error)
                 _log.warning("%s; the previous secrets stay in use", error)
         return self._secrets
 
@@ -102,7 +102,9 @@ def webhook_id(message: QueueMessage) -> str:
     return "msg_" + hashlib.sha256(json.dumps(origin).encode() + (message.value or b"")).hexdigest()[:32]
 
 
-def headers_of(message: QueueMessage, secrets: Sequence[bytes], time_s: int, content_type: str) -> dict[str, str]:
+def build_webhook_headers(
+    message: QueueMessage, secrets: Sequence[bytes], time_s: int, content_type: str
+) -> dict[str, str]:
     """Return the headers of one attempt. `content_type` applies unless the message has a valid one."""
     message_id = webhook_id(message)
     signed = f"{message_id}.{time_s}.".encode() + (message.value or b"")

@@ -21,7 +21,7 @@ _STATUS = re.compile(rb"(?:HTTP/1\.[01] 1\d\d.*?\n\r?\n)*+HTTP/1\.[01] ([2-5]\d\
 _head: ContextVar[bytes | bytearray] = ContextVar("head", default=b"")
 
 
-class _Handler(ResponseHandler):
+class _HeadCapturingHandler(ResponseHandler):
     """Keeps the first bytes of each response on its connection."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -37,10 +37,10 @@ class _Handler(ResponseHandler):
         super().data_received(data)
 
 
-class Connector(aiohttp.TCPConnector):
+class HeadCapturingConnector(aiohttp.TCPConnector):
     def __init__(self) -> None:
         super().__init__(limit=0)  # the worker limits the concurrency
-        handler: type[ResponseHandler] = _Handler
+        handler: type[ResponseHandler] = _HeadCapturingHandler
         self._factory = partial(handler, loop=self._loop)
 
 
@@ -48,7 +48,7 @@ class Response(aiohttp.ClientResponse):
     """The response to a session's own request. A proxy's response to CONNECT has another class, and never counts."""
 
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
-        assert isinstance(connection.protocol, _Handler)
+        assert isinstance(connection.protocol, _HeadCapturingHandler)
         _head.set(connection.protocol.head)
         return await super().start(connection)
 

@@ -23,18 +23,18 @@ class Throttle:
         self._interval_s = self._pause_s = 0.0
         self._stop = stop
         self._loop = asyncio.get_running_loop()
-        self._line = asyncio.Lock()
-        self._started_at = self._slowed_at = self._paused_until = -math.inf
+        self._turn_lock = asyncio.Lock()
+        self._last_request_at = self._slowed_at = self._paused_until = -math.inf
         self._successes = 0
 
     async def wait_for_turn(self, not_before: float = -math.inf) -> float | None:
         """Wait until a request may start, and return that loop time. Return None once `stop` is set."""
         await self._sleep_until(not_before)
-        async with self._line:
-            while await self._sleep_until(max(self._paused_until, self._started_at + self._gap_s)):
+        async with self._turn_lock:
+            while await self._sleep_until(max(self._paused_until, self._last_request_at + self._gap_s)):
                 pass  # another response may have extended the pause
-            self._started_at = self._loop.time()
-            return None if self._stop.is_set() else self._started_at
+            self._last_request_at = self._loop.time()
+            return None if self._stop.is_set() else self._last_request_at
 
     def note_success(self, started_at: float) -> None:
         self._pause_s = 0.0

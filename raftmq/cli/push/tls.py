@@ -23,25 +23,25 @@ class TlsFiles:
     def __init__(self, ca_file: Path | None = None, client_cert_file: Path | None = None) -> None:
         self._ca_file = ca_file
         self._client_cert_file = client_cert_file
-        self._can_change = all(path.is_file() for path in (ca_file, client_cert_file) if path)  # a pipe is read once
-        self._seen = self._client_pem()
+        self._is_reloadable = all(path.is_file() for path in (ca_file, client_cert_file) if path)  # a pipe is read once
+        self._last_client_pem = self._read_client_pem()
         self._context = self._load()
 
     def current(self) -> ssl.SSLContext:
         """Load the files again if the client certificate has changed. While they are invalid, the previous ones stay in
         use.
         """
-        if (pem := self._client_pem()) != self._seen:
-            self._seen = pem
+        if (pem := self._read_client_pem()) != self._last_client_pem:
+            self._last_client_pem = pem
             try:
                 self._context = self._load()
             except TlsFileError as error:
                 _log.warning("%s; the previous certificate stays in use", error)
         return self._context
 
-    def _client_pem(self) -> bytes | None:
+    def _read_client_pem(self) -> bytes | None:
         try:
-            return self._client_cert_file.read_bytes() if self._client_cert_file and self._can_change else None
+            return self._client_cert_file.read_bytes() if self._client_cert_file and self._is_reloadable else None
         except OSError:
             return None
 

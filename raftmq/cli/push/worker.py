@@ -14,7 +14,7 @@ from http import HTTPStatus
 
 from raftmq.cli import output
 from raftmq.cli.push.endpoint import Endpoint, PushResult
-from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, headers_of
+from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, build_webhook_headers
 from raftmq.cli.push.throttle import Throttle
 from raftmq.client import Client
 from raftmq.client.queue_admin import QueueGroupDescription
@@ -44,25 +44,25 @@ class Backoff:
         self._topic = topic
         self._group = group
         self._settings = QueueSettings()
-        self._expires = -math.inf
-        self._looking_up = asyncio.Lock()
+        self._settings_expire_at = -math.inf
+        self._refresh_lock = asyncio.Lock()
 
     async def delay_ms(self, failures: int) -> int:
         """Return the delay after `failures` failures. If the cluster does not respond, use the last known settings."""
-        async with self._looking_up:
-            if time.monotonic() >= self._expires:
+        async with self._refresh_lock:
+            if time.monotonic() >= self._settings_expire_at:
                 with suppress(RaftmqError):
                     await self._refresh_settings()
-                self._expires = time.monotonic() + SETTINGS_S
+                self._settings_expire_at = time.monotonic() + SETTINGS_S
         return self._settings.backoff_ms(failures, random.getrandbits(64))
 
     async def _refresh_settings(self) -> None:
         for description in await self._client.queues.list_groups(self._topic, timeout_ms=LOOK_UP_MS):
             if description.group == self._group:
-                self._settings = backoff_of(description)
+                self._settings = backoff_settings_of(description)
 
 
-def backoff_of(group: QueueGroupDescription) -> QueueSettings:
+def backoff_settings_of(group: QueueGroupDescription) -> QueueSettings:
     settings = group.effective_settings or group.settings
     return QueueSettings(
         backoff_first_ms=settings.backoff_first_ms,
@@ -89,7 +89,7 @@ class Pusher:
         self._backoff = Backoff(self.client, self.topic, self.group)
         self._throttle = Throttle(self._stop)
 
-    async def run_until_gone(self, concurrency: int) -> None:
+    async def run_until_endpoint_gone(self, concurrency: int) -> None:
         """Deliver messages until the endpoint responds with 410 Gone. Raises UnknownQueueGroup if the group is deleted.
 
         When cancelled, finish the requests in flight first, because the endpoint would otherwise get them twice.
@@ -105,7 +105,7 @@ class Pusher:
 
     async def _deliver(self, message: QueueMessage) -> None:
         """Post a message. The worker acknowledges it afterwards, unless this has settled it or raised an error."""
-        result = await self._post_when_accepted(message)
+        result = await self._post_retrying_overload(message)
         if result is not None and result.is_success:
             return
         if result is None or result.status == HTTPStatus.GONE:
@@ -119,12 +119,12 @@ class Pusher:
         end = "it will be retried" if is_retried else "it has reached the queue's attempt limit"
         _log.warning("%s failed in attempt %d (%s): %s", message.delivery, message.attempt, result.description, end)
 
-    async def _post_when_accepted(self, message: QueueMessage) -> PushResult | None:
+    async def _post_retrying_overload(self, message: QueueMessage) -> PushResult | None:
         """Post a message, and repeat that while the receiver is overloaded. Return None if the worker stops first."""
         pauses_s = iter(GATEWAY_PAUSES_S)
         not_before = -math.inf
         while (started_at := await self._throttle.wait_for_turn(not_before)) is not None:
-            headers = headers_of(message, self.secrets.current(), int(time.time()), self.content_type)
+            headers = build_webhook_headers(message, self.secrets.current(), int(time.time()), self.content_type)
             if self.authorization is not None:
                 headers["authorization"] = self.authorization.current()[0].decode()
             result = await self.endpoint.post(message.value or b"", headers)

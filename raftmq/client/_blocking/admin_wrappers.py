@@ -33,7 +33,7 @@ Inner = TypeVar("Inner")
 Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
 
 
-class Outer(Protocol):
+class BlockingWrapper(Protocol):
     """The base class of blocking objects that wrap an object of the asynchronous client."""
 
     @property
@@ -50,7 +50,7 @@ def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Cal
     """Return a blocking method that calls `method` on the wrapped asynchronous object and waits for its result."""
 
     @wraps(method)
-    def call(outer: Outer, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call(outer: BlockingWrapper, /, *args: P.args, **kwargs: P.kwargs) -> R:
         run = outer._run
         return cast(R, run(method(outer._inner, *args, **kwargs)))
 
@@ -106,10 +106,10 @@ def named(inner: Inner, name: str) -> Inner:
     """Wrap an asynchronous API so that, if a caller forgets ``await``, Python's "never awaited" warning names the
     blocking method to use instead. The warning shows only a coroutine's name, so the coroutines are renamed.
     """
-    return cast(Inner, _NamedProxy(inner, name))
+    return cast(Inner, _CoroutineNamingProxy(inner, name))
 
 
-class _NamedProxy:
+class _CoroutineNamingProxy:
     """A proxy that renames the coroutines of an object, so that a "never awaited" warning names the blocking call."""
 
     def __init__(self, inner: object, name: str) -> None:
@@ -137,7 +137,7 @@ class _NamedProxy:
         return f"<client.{self._name}>"
 
 
-class _Part(Generic[Inner]):
+class _BlockingApi(Generic[Inner]):
     """The base class of the blocking administration APIs."""
 
     def __init__(self, inner: Inner, thread: LoopThread) -> None:
@@ -148,7 +148,7 @@ class _Part(Generic[Inner]):
         return f"<client.sync.{type(self._inner).__name__.lower()}>"
 
 
-class BlockingAdmin(_Part[Admin]):
+class BlockingAdmin(_BlockingApi[Admin]):
     """The blocking version of `Admin`, available as ``client.sync.admin``."""
 
     create_topic = waited(Admin.create_topic)
@@ -172,7 +172,7 @@ class BlockingAdmin(_Part[Admin]):
     grant_role = waited(Admin.grant_role)
 
 
-class BlockingCluster(_Part[Cluster]):
+class BlockingCluster(_BlockingApi[Cluster]):
     """The blocking version of `Cluster`, available as ``client.sync.cluster``."""
 
     describe = waited(Cluster.describe)
@@ -198,7 +198,7 @@ class BlockingCluster(_Part[Cluster]):
     give_up_lost_records = waited(Cluster.give_up_lost_records)
 
 
-class BlockingExchanges(_Part[Exchanges]):
+class BlockingExchanges(_BlockingApi[Exchanges]):
     """The blocking version of `Exchanges`, available as ``client.sync.exchanges``."""
 
     declare = waited(Exchanges.declare)
@@ -213,7 +213,7 @@ class BlockingExchanges(_Part[Exchanges]):
         return self._inner.version
 
 
-class BlockingGroups(_Part[Groups]):
+class BlockingGroups(_BlockingApi[Groups]):
     """The blocking version of `Groups`, available as ``client.sync.groups``."""
 
     list = waited(Groups.list)
@@ -225,14 +225,14 @@ class BlockingGroups(_Part[Groups]):
     delete_offsets = waited(Groups.delete_offsets)
 
 
-class BlockingConnections(_Part[Connections]):
+class BlockingConnections(_BlockingApi[Connections]):
     """The blocking version of `Connections`, available as ``client.sync.connections``."""
 
     list = waited(Connections.list)
     close = waited(Connections.close)
 
 
-class BlockingMonitoring(_Part[Monitoring]):
+class BlockingMonitoring(_BlockingApi[Monitoring]):
     """The blocking version of `Monitoring`, available as ``client.sync.monitoring``."""
 
     explain_cluster = waited(Monitoring.explain_cluster)
@@ -246,14 +246,14 @@ class BlockingMonitoring(_Part[Monitoring]):
     search_records = waited(Monitoring.search_records)
 
 
-class BlockingPlans(_Part[Plans]):
+class BlockingPlans(_BlockingApi[Plans]):
     """The blocking version of `Plans`, available as ``client.sync.plans``."""
 
     make = waited(Plans.make)
     apply = waited(Plans.apply)
 
 
-class BlockingPolicies(_Part[Policies]):
+class BlockingPolicies(_BlockingApi[Policies]):
     """The blocking version of `Policies`, available as ``client.sync.policies``."""
 
     set = waited(Policies.set)
@@ -261,7 +261,7 @@ class BlockingPolicies(_Part[Policies]):
     list = waited(Policies.list)
 
 
-class BlockingQueues(_Part[Queues]):
+class BlockingQueues(_BlockingApi[Queues]):
     """The blocking version of `Queues`, available as ``client.sync.queues``."""
 
     set_group = waited(Queues.set_group)
@@ -284,7 +284,7 @@ class BlockingQueues(_Part[Queues]):
     cancel_scheduled = waited(Queues.cancel_scheduled)
 
 
-class BlockingTransactions(_Part[Transactions]):
+class BlockingTransactions(_BlockingApi[Transactions]):
     """The blocking version of `Transactions`, available as ``client.sync.transactions``."""
 
     list = waited(Transactions.list)
@@ -292,7 +292,7 @@ class BlockingTransactions(_Part[Transactions]):
     abort = waited(Transactions.abort)
 
 
-class BlockingUsers(_Part[Users]):
+class BlockingUsers(_BlockingApi[Users]):
     """The blocking version of `Users`, available as ``client.sync.users``."""
 
     add = waited(Users.add)

@@ -43,9 +43,9 @@ class BlockingTransaction(Facade[Transaction]):
         `reading` holds the blocking iterators of the consumer whose offsets the transaction commits.
         """
         super().__init__(thread, inner)
-        self._reading = reading
-        self._posts: deque[_PostedRecord] = deque()
-        self._pump: asyncio.Task[None] | None = None
+        self._source_iterators = reading
+        self._posted_records: deque[_PostedRecord] = deque()
+        self._enqueue_task: asyncio.Task[None] | None = None
 
     @property
     def id(self) -> str:
@@ -71,7 +71,7 @@ class BlockingTransaction(Facade[Transaction]):
         """
         self._expect_open()
         producer = self._inner.producers.get(topic) or self._thread.run(self._inner._producer(topic))
-        producer._check(value, key, partition, headers, timestamp_ms)
+        producer._validate_record(value, key, partition, headers, timestamp_ms)
         schedule = {}
         if deliver_at_ms or deliver_after_ms or expires_at_ms or priority:
             schedule = {
@@ -81,10 +81,10 @@ class BlockingTransaction(Facade[Transaction]):
                 "priority": priority,
             }
         record = (value, key, partition, headers, timestamp_ms)
-        self._posts.append(_PostedRecord(producer, producer._capture_context(), record, schedule))
-        if len(self._posts) == 1:  # if two threads both wake it, or neither does, `_drain_posted` recovers
-            self._thread.soon(self._start_pump)
-        elif len(self._posts) > POSTED_MAX:
+        self._posted_records.append(_PostedRecord(producer, producer._capture_trace_context(), record, schedule))
+        if len(self._posted_records) == 1:  # if two threads both wake it, or neither does, `_drain_posted` recovers
+            self._thread.soon(self._start_enqueue_task)
+        elif len(self._posted_records) > POSTED_MAX:
             self._thread.run(self._drain_posted())
 
     def ack(self, message: BlockingMessage | QueueMessage) -> None:
@@ -103,33 +103,33 @@ class BlockingTransaction(Facade[Transaction]):
 
     # -- on the client's thread
 
-    def _start_pump(self) -> None:
-        if self._pump is None or self._pump.done():
-            self._pump = asyncio.create_task(self._enqueue_posted(), name="raftmq-transaction")
+    def _start_enqueue_task(self) -> None:
+        if self._enqueue_task is None or self._enqueue_task.done():
+            self._enqueue_task = asyncio.create_task(self._enqueue_posted(), name="raftmq-transaction")
 
     async def _enqueue_posted(self) -> None:
         """Pass the records that `send` queued to their producers in order, waiting for buffer space when necessary."""
-        while self._posts:
-            posted = self._posts[0]
+        while self._posted_records:
+            posted = self._posted_records[0]
             try:
-                await posted.producer._enqueue_in(posted.context, *posted.record, **posted.schedule)
+                await posted.producer._enqueue_in_trace_context(posted.context, *posted.record, **posted.schedule)
             except RaftmqError as error:
                 self._inner._fail(error)
             except Exception as error:  # noqa: BLE001  such as a priority that is not a number
                 self._inner._fail(InvalidArgument(f"{error!r}", field="value"))
-            self._posts.popleft()
+            self._posted_records.popleft()
 
     async def _drain_posted(self) -> None:
-        while self._posts:
-            self._start_pump()
-            assert self._pump is not None
-            await asyncio.wait({self._pump})
+        while self._posted_records:
+            self._start_enqueue_task()
+            assert self._enqueue_task is not None
+            await asyncio.wait({self._enqueue_task})
 
     async def _end_transaction(self, *raised: Any) -> None:
         error = raised[1]
         try:
             if error is None:
-                if any(reading.has_unseen for reading in self._reading):
+                if any(reading.has_unseen for reading in self._source_iterators):
                     text = (
                         "the transaction is aborted, because the application was interrupted while it was receiving a "
                         "record"
@@ -145,9 +145,9 @@ class BlockingTransaction(Facade[Transaction]):
             await self._abort(error)
 
     async def _abort(self, error: BaseException) -> None:
-        if self._pump is not None:
-            self._pump.cancel()
-        self._posts.clear()
-        for reading in self._reading:
+        if self._enqueue_task is not None:
+            self._enqueue_task.cancel()
+        self._posted_records.clear()
+        for reading in self._source_iterators:
             reading.forget_unseen()  # the record is redelivered
         await self._inner.__aexit__(type(error), error, error.__traceback__)

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from raftmq.client._consume.fetcher import PartitionFetcher
-from raftmq.client._consume.membership import Assignment, CoordinatorCalls, Membership, Partition, to_proto
-from raftmq.client._net.event_loop import is_cancelled
+from raftmq.client._consume.membership import Assignment, CoordinatorClient, Membership, Partition, assignment_to_proto
+from raftmq.client._net.event_loop import is_current_task_cancelling
 from raftmq.client._net.router import Router
 from raftmq.client.consumer import list_offsets
 from raftmq.client.retry import OutcomeTracker
@@ -139,38 +139,38 @@ class OwnedPartition:
         self.done = max(self.done, former.settled)
 
 
-class Pauses:
+class PausedPartitions:
     """The set of partitions that the application has paused. Their records are not returned."""
 
     def __init__(self) -> None:
-        self._are_all = False
+        self._is_all_paused = False
         """Whether partitions that are assigned later are paused too."""
-        self._named: set[Partition] = set()
+        self._explicitly_paused: set[Partition] = set()
 
     def __contains__(self, key: Partition) -> bool:
-        return self._are_all or key in self._named
+        return self._is_all_paused or key in self._explicitly_paused
 
     def add(self, partitions: Collection[Partition]) -> None:
         """Pause `partitions`, or all partitions if it is empty."""
-        self._named.update(partitions)
-        self._are_all = self._are_all or not partitions
+        self._explicitly_paused.update(partitions)
+        self._is_all_paused = self._is_all_paused or not partitions
 
     def end(self, partitions: Collection[Partition], assigned: Iterable[Partition]) -> None:
         """Resume `partitions`, or all partitions if it is empty.
 
         If the whole consumer was paused, the `assigned` partitions that are not resumed stay paused.
         """
-        if self._are_all:
-            self._named.update(assigned)
-        self._are_all = False
-        self._named.difference_update(partitions or tuple(self._named))
+        if self._is_all_paused:
+            self._explicitly_paused.update(assigned)
+        self._is_all_paused = False
+        self._explicitly_paused.difference_update(partitions or tuple(self._explicitly_paused))
 
     def forget(self, partitions: Collection[Partition]) -> None:
         """Forget the pauses of `partitions`, which are no longer assigned."""
-        self._named.difference_update(partitions)
+        self._explicitly_paused.difference_update(partitions)
 
 
-def expect_read(
+def check_may_commit(
     partitions: Iterable[Partition],
     owned: Mapping[Partition, OwnedPartition],
     hand: OwnedPartition | None,
@@ -198,7 +198,7 @@ Ends = Mapping[int, Mapping[int, int | None]]
 """High watermarks by topic id and partition. None means that the partition's leader did not respond."""
 
 
-async def _bounds(
+async def _fetch_offset_bounds(
     router: Router, settings: GroupSettings, topic: str, topic_id: int, partitions: Sequence[int]
 ) -> tuple[dict[int, PartitionOffsets], RaftmqError | None]:
     """Return the start and end offsets of the partitions whose leaders responded, and the retriable error of the
@@ -222,7 +222,7 @@ async def high_watermarks(router: Router, settings: GroupSettings, topics: Itera
     for name in topics:
         topic = await router.metadata.topic(name)
         numbers = [partition.partition for partition in topic.partitions]
-        bounds, _ = await _bounds(router, settings, name, topic.topic_id, numbers)
+        bounds, _ = await _fetch_offset_bounds(router, settings, name, topic.topic_id, numbers)
         ends[topic.topic_id] = {
             partition: bounds[partition].high_watermark if partition in bounds else None for partition in numbers
         }
@@ -255,7 +255,7 @@ async def starting_offsets(
     unled: RaftmqError | None = None
     for topic, topic_id in sorted({(key[0], wanted[key]) for key in missing}):
         numbers = [number for name, number in missing if name == topic]
-        bounds, error = await _bounds(router, settings, topic, topic_id, numbers)
+        bounds, error = await _fetch_offset_bounds(router, settings, topic, topic_id, numbers)
         unled = error or unled
         for number, offsets in bounds.items():
             latest = offsets.high_watermark
@@ -288,12 +288,12 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
         if inspect.isawaitable(result):
             await result
     except asyncio.CancelledError as error:
-        if is_cancelled():
+        if is_current_task_cancelling():
             raise
         raise RuntimeError("a consumer callback failed because a task that it awaited was cancelled") from error
 
 
-def offsets_of(given: object) -> Mapping[Partition, int]:
+def offsets_to_commit(given: object) -> Mapping[Partition, int]:
     """Return the offsets to commit, given a record or a mapping of offsets. Raises InvalidArgument."""
     if isinstance(given, ConsumedRecord):
         return {(given.topic, given.partition): given.offset + 1}
@@ -322,10 +322,10 @@ BLOCKED_S = 1.0
 """A callback that has blocked the event loop for longer is logged."""
 
 
-class Commits:
+class OffsetCommitter:
     """Commits a member's offsets, one request at a time, so that an earlier commit never overtakes a later one."""
 
-    def __init__(self, calls: CoordinatorCalls, membership: Membership, timeout_ms: int) -> None:
+    def __init__(self, calls: CoordinatorClient, membership: Membership, timeout_ms: int) -> None:
         self.committed: dict[Partition, int] = {}
         """Committed offsets, as far as this member knows them."""
         self._topic_ids: dict[Partition, int] = {}
@@ -333,7 +333,7 @@ class Commits:
         self._calls = calls
         self._membership = membership
         self._timeout_ms = timeout_ms
-        self._one = asyncio.Lock()
+        self._commit_lock = asyncio.Lock()
 
     async def fetch(self, partitions: Assignment) -> None:
         """Fetch the consumer group's committed offsets for `partitions` from the coordinator, and cache them in
@@ -347,7 +347,7 @@ class Commits:
     async def _fetch_committed(self, partitions: Assignment) -> None:
         request = groups_pb2.FetchOffsetsRequest(
             group=self._calls.group,
-            topics=to_proto(partitions.items()),
+            topics=assignment_to_proto(partitions.items()),
             member_id=self._membership.member_id,
             member_epoch=self._membership.epoch,
         )
@@ -377,7 +377,7 @@ class Commits:
         # `offsets`.
         member_id = self._membership.member_id
         member_epoch = self._membership.epoch
-        async with self._one:
+        async with self._commit_lock:
             wanted = dict(offsets)
             if only_advances:
                 committed = self.committed
@@ -392,7 +392,7 @@ class Commits:
                 group=self._calls.group,
                 member_id=member_id,
                 member_epoch=member_epoch,
-                offsets=_to_commit(wanted, beside, topic_ids),
+                offsets=_offsets_to_proto(wanted, beside, topic_ids),
             )
             try:
                 with self._reporting_eviction(member_id):
@@ -408,21 +408,21 @@ class Commits:
                 refused = {key: error for key, error in refused.items() if not _is_backward_commit(error)}
             return refused
 
-    async def commit_in(self, transaction: types_pb2.Transaction, offsets: Mapping[Partition, int]) -> None:
+    async def commit_in_transaction(self, transaction: types_pb2.Transaction, offsets: Mapping[Partition, int]) -> None:
         """Commit offsets as part of `transaction`. Raises the first error if any offset is rejected."""
         topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
         request = groups_pb2.CommitOffsetsRequest(
             group=self._calls.group,
             member_id=self._membership.member_id,
             member_epoch=self._membership.epoch,
-            offsets=_to_commit(offsets, {}, topic_ids),
+            offsets=_offsets_to_proto(offsets, {}, topic_ids),
             transaction=transaction,
         )
-        async with self._one:
+        async with self._commit_lock:
             with self._reporting_eviction(request.member_id):
-                raise_first(await _send_commit(self._calls, request, self._timeout_ms))
+                raise_first_rejection(await _send_commit(self._calls, request, self._timeout_ms))
 
-    async def commit_afterwards(self, left: Collection[OwnedPartition]) -> None:
+    async def commit_after_leaving(self, left: Collection[OwnedPartition]) -> None:
         """Commit the processed offsets after this consumer has left its consumer group. A partition is skipped if
         another consumer has committed an offset for it since.
 
@@ -441,7 +441,7 @@ class Commits:
         }
         if done:
             topic_ids = {partition.key: partition.topic_id for partition in uncommitted}
-            offsets = _to_commit(done, {}, topic_ids)
+            offsets = _offsets_to_proto(done, {}, topic_ids)
             commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
             await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
@@ -472,8 +472,8 @@ class Commits:
             raise
 
 
-async def commit_outside(
-    calls: CoordinatorCalls,
+async def commit_without_joining(
+    calls: CoordinatorClient,
     offsets: Mapping[Partition, int] | ConsumedRecord,
     metadata: CommitMetadata,
     timeout_ms: int,
@@ -487,17 +487,17 @@ async def commit_outside(
     Outcomes cover all attempts.
     """
     topic_ids = topic_ids_of(offsets)
-    offsets = offsets_of(offsets)
-    expect_offsets_of(metadata, offsets)
+    offsets = offsets_to_commit(offsets)
+    check_metadata_partitions(metadata, offsets)
     beside = _metadata_by_partition(metadata, offsets)
     request = groups_pb2.CommitOffsetsRequest(
-        group=calls.group, offsets=_to_commit(offsets, beside, topic_ids), transaction=transaction
+        group=calls.group, offsets=_offsets_to_proto(offsets, beside, topic_ids), transaction=transaction
     )
     return await _send_commit(calls, request, timeout_ms)
 
 
-async def commit_for_readers(
-    calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
+async def commit_on_behalf_of_members(
+    calls: CoordinatorClient, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     """Commit offsets for a consumer group without joining it, even if the group has active members.
 
@@ -508,17 +508,17 @@ async def commit_for_readers(
     deadline = loop.time() + timeout_ms / 1000
     while True:
         try:
-            return await commit_outside(calls, offsets, metadata, timeout_ms)
+            return await commit_without_joining(calls, offsets, metadata, timeout_ms)
         except GroupNotEmpty:
-            refused = await _commit_as_readers(calls, offsets, metadata, timeout_ms)
+            refused = await _try_commit_as_members(calls, offsets, metadata, timeout_ms)
         moving = {key for key, error in refused.items() if isinstance(error, StaleMember | UnknownMember)}
         if not moving or loop.time() + MOVING_S > deadline:
             return refused
         await asyncio.sleep(MOVING_S)  # the partitions are moving to other members
 
 
-async def _commit_as_readers(
-    calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
+async def _try_commit_as_members(
+    calls: CoordinatorClient, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     request = groups_pb2.DescribeConsumerGroupRequest(group=calls.group, without_lag=True)
     group = await calls.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, request, timeout_ms=timeout_ms)
@@ -538,7 +538,10 @@ async def _commit_as_readers(
             )
     for reader, share in sorted(shares.items()):
         commit = groups_pb2.CommitOffsetsRequest(
-            group=calls.group, member_id=reader, member_epoch=group.group_epoch, offsets=_to_commit(share, beside, {})
+            group=calls.group,
+            member_id=reader,
+            member_epoch=group.group_epoch,
+            offsets=_offsets_to_proto(share, beside, {}),
         )
         try:
             refused |= await _send_commit(calls, commit, timeout_ms)
@@ -547,13 +550,13 @@ async def _commit_as_readers(
     return refused
 
 
-def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
+def check_metadata_partitions(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
     """Check that `metadata` names only partitions that are in `offsets`. Raises InvalidArgument otherwise."""
     if not isinstance(metadata, str) and (strange := sorted(metadata.keys() - offsets.keys())):
         raise InvalidArgument(f"includes partitions that have no offset in this commit: {strange}", field="metadata")
 
 
-def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:
+def raise_first_rejection(refused: Mapping[Partition, RaftmqError]) -> None:
     """Raise the first error, if any, with the names of all rejected partitions in ``metadata["refused"]``."""
     for error in refused.values():
         error.metadata["refused"] = " ".join(f"{topic}/{number}" for topic, number in sorted(refused))
@@ -577,7 +580,7 @@ def _is_backward_commit(error: RaftmqError) -> bool:
     return "committed_offset" in error.metadata
 
 
-def _to_commit(
+def _offsets_to_proto(
     offsets: Mapping[Partition, int], beside: Mapping[Partition, str], topic_ids: Assignment
 ) -> list[groups_pb2.OffsetToCommit]:
     """Convert the offsets to protobuf messages, sorted by partition. Raises InvalidArgument for an invalid offset."""
@@ -596,7 +599,7 @@ def _to_commit(
 
 
 async def _send_commit(
-    calls: CoordinatorCalls, request: groups_pb2.CommitOffsetsRequest, timeout_ms: int
+    calls: CoordinatorClient, request: groups_pb2.CommitOffsetsRequest, timeout_ms: int
 ) -> dict[Partition, RaftmqError]:
     doubt = OutcomeTracker()
     response = await calls.call(rpc_methods.COMMIT_OFFSETS, request, timeout_ms=timeout_ms, doubt=doubt)

@@ -40,7 +40,7 @@ ANSWER_MARGIN_MS = 5_000
 """How much longer than the long poll itself the response may take."""
 BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
 """The long-poll durations after a fetch that returned records, and for the fetch that keeps a connection from going
-silent (``connection_monitor.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
+silent (``connection_monitor.QUIET_S``). See ``PartitionFetcher._long_poll_wait_ms``."""
 
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024
@@ -131,15 +131,15 @@ class PartitionFetcher:
         self._may_be_newer = may_be_newer
         self._fetch_offset = start
         # Invariant: position <= _fetch_offset; the records between them are in _ready.
-        self._end = end
+        self._end_offset = end
         self._ready: deque[FetchedBatch] = deque()
         self._ready_bytes = 0
-        self._heard_at = 0.0
+        self._last_response_at = 0.0
         """When the partition last responded, or else when it was first fetched from, on the event loop's clock."""
         self._has_capacity = asyncio.Event()
         self._fetch_bytes = min(settings.max_bytes, FIRST_BYTES)
         """The number of bytes to request in the next fetch, which adapts to the connection's speed."""
-        self._took_s = 0.0
+        self._last_fetch_duration_s = 0.0
         """How long the last fetch took."""
         self._is_idle = False
         """Whether the last response had no new records."""
@@ -149,9 +149,9 @@ class PartitionFetcher:
     @property
     def is_finished(self) -> bool:
         """Whether all records up to the end offset have been fetched and passed to the consumer."""
-        return self._end is not None and self._fetch_offset >= self._end and not self._ready
+        return self._end_offset is not None and self._fetch_offset >= self._end_offset and not self._ready
 
-    def has_returned(self, end: int) -> bool:
+    def has_returned_up_to(self, end: int) -> bool:
         """Return whether all records before the offset `end` have been fetched and passed to the consumer."""
         return self.position >= end or (self._fetch_offset >= end and not self._ready)
 
@@ -159,17 +159,17 @@ class PartitionFetcher:
         """Return whether a fetched batch is ready, or a fetch response has arrived after the event loop time
         `since`.
         """
-        return bool(self._ready) or self._heard_at > since
+        return bool(self._ready) or self._last_response_at > since
 
     def take(self) -> ConsumedBatch | None:
         """Remove and return the next fetched batch with its records decoded, or None if no batch is ready."""
-        fetched = self.take_fetched()
+        fetched = self.take_lazy_batch()
         if fetched is None:
             return None
         records = tuple(fetched.records)
         return ConsumedBatch(self.topic, self.partition, records, fetched.next_offset, fetched.high_watermark)
 
-    def take_fetched(self) -> FetchedBatch | None:
+    def take_lazy_batch(self) -> FetchedBatch | None:
         """Remove and return the next fetched batch, whose record objects are created lazily, or None if none is ready.
 
         After the last batch, raise the error that stopped fetching.
@@ -186,7 +186,7 @@ class PartitionFetcher:
     def start(self) -> None:
         """Start fetching; after an error, continue where fetching stopped."""
         self.error = None
-        self._heard_at = self._heard_at or asyncio.get_running_loop().time()
+        self._last_response_at = self._last_response_at or asyncio.get_running_loop().time()
         self._task = asyncio.create_task(self._run(), name=f"raftmq-consumer-{self.topic}-{self.partition}")
 
     def stop(self) -> asyncio.Task[None] | None:
@@ -197,7 +197,7 @@ class PartitionFetcher:
 
     async def _run(self) -> None:
         try:
-            while self._end is None or self._fetch_offset < self._end:
+            while self._end_offset is None or self._fetch_offset < self._end_offset:
                 while self._ready_bytes >= self._settings.prefetch_bytes:
                     self._has_capacity.clear()
                     await self._has_capacity.wait()
@@ -234,7 +234,7 @@ class PartitionFetcher:
         )
         loop = asyncio.get_running_loop()
         began = loop.time()
-        with self._wait_ms() as wait_ms:
+        with self._long_poll_wait_ms() as wait_ms:
             request.max_wait.FromMilliseconds(wait_ms)
             response = await self._router.to_partition(
                 self.topic,
@@ -245,12 +245,12 @@ class PartitionFetcher:
                 rack=self._settings.rack,
                 load=CallSize(received=self._fetch_bytes),
             )
-        self._took_s = loop.time() - began
+        self._last_fetch_duration_s = loop.time() - began
         self._is_idle = response.next_offset == request.offset
         return response
 
     @contextmanager
-    def _wait_ms(self) -> Iterator[int]:
+    def _long_poll_wait_ms(self) -> Iterator[int]:
         """Yield the maximum time, in milliseconds, that the broker may wait for new records before it answers the next
         fetch.
 
@@ -282,7 +282,9 @@ class PartitionFetcher:
         All partitions share the connection. On a slow one, small fetches let all of them make progress.
         """
         if size >= self._fetch_bytes // 2:
-            factor = 2.0 if self._took_s < SOON_S / 2 else SOON_S / max(self._took_s, SOON_S)
+            factor = (
+                2.0 if self._last_fetch_duration_s < SOON_S / 2 else SOON_S / max(self._last_fetch_duration_s, SOON_S)
+            )
             self._fetch_bytes = min(max(int(self._fetch_bytes * factor), LEAST_BYTES), self._settings.max_bytes)
 
     def _may_retry(self, error: RaftmqError) -> bool:
@@ -290,10 +292,12 @@ class PartitionFetcher:
             return True  # topics never lose partitions, so the node has not learned of this one yet
         if isinstance(error, (UnknownTopic, UnknownPartition)):
             # The node that answered may have stale metadata, unless the refreshed metadata says the same.
-            return self._router.metadata.image.has_partition(self.topic, self.partition) and not self._is_replaced()
+            return (
+                self._router.metadata.image.has_partition(self.topic, self.partition) and not self._is_topic_recreated()
+            )
         return may_retry_read(error)
 
-    def _is_replaced(self) -> bool:
+    def _is_topic_recreated(self) -> bool:
         """Return whether the topic was deleted and recreated, which invalidates the offsets. Topic ids only
         increase.
         """
@@ -327,7 +331,7 @@ class PartitionFetcher:
 
     def _accept(self, response: broker_pb2.FetchResponse) -> None:
         fetched = 0
-        self._heard_at = asyncio.get_running_loop().time()
+        self._last_response_at = asyncio.get_running_loop().time()
         for stored in response.batches:
             fetched += len(stored.records)
             batch = self._decode(stored, response.high_watermark)
@@ -351,7 +355,7 @@ class PartitionFetcher:
             return
         self._fetch_offset = offset
         if self._ready:
-            self._ready[-1].next_offset = offset if self._end is None else min(offset, self._end)
+            self._ready[-1].next_offset = offset if self._end_offset is None else min(offset, self._end_offset)
         else:
             self.position = self.passed_to = offset
 
@@ -377,7 +381,7 @@ class PartitionFetcher:
             self._skip_to(next_offset)
             return None
         low = self._fetch_offset
-        high = next_offset if self._end is None else min(next_offset, self._end)
+        high = next_offset if self._end_offset is None else min(next_offset, self._end_offset)
         self._fetch_offset = max(low, next_offset)
         first = bisect_left(offsets, low)
         end = bisect_left(offsets, high)

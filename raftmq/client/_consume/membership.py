@@ -38,7 +38,7 @@ Reply = TypeVar("Reply", bound=HasHeader)
 ATTEMPT_TIMEOUT_MS = 10_000
 
 
-class CoordinatorCalls:
+class CoordinatorClient:
     """Sends requests to a consumer group's coordinator.
 
     All requests of the groups API are idempotent and are retried, except for an offset reset by a relative amount.
@@ -47,7 +47,7 @@ class CoordinatorCalls:
     def __init__(self, router: Router, group: str) -> None:
         self.group = group
         self.router = router
-        self._node: int | None = None
+        self._coordinator_node_id: int | None = None
 
     async def call(
         self,
@@ -88,17 +88,17 @@ class CoordinatorCalls:
         try:
             reply = await channel.call(method, request, timeout_ms=timeout_ms)
         except RaftmqError as error:
-            if error.refresh_metadata or grpc_status.is_bare(error) or isinstance(error, DeadlineExceeded):
-                self._node = None
+            if error.refresh_metadata or grpc_status.is_transport_error(error) or isinstance(error, DeadlineExceeded):
+                self._coordinator_node_id = None
             raise
         self.router.metadata.image.check_cluster(reply.header.cluster_id)
-        self._node = reply.header.leader_node_id or None
+        self._coordinator_node_id = reply.header.leader_node_id or None
         return reply
 
     def _channel(self) -> NodeChannel:
         metadata = self.router.metadata
-        if self._node is not None and self._node in metadata.image.nodes:
-            channel = metadata.node(self._node)
+        if self._coordinator_node_id is not None and self._coordinator_node_id in metadata.image.nodes:
+            channel = metadata.node(self._coordinator_node_id)
             if not channel.is_avoided:
                 return channel
         return metadata.channels()[0]
@@ -143,7 +143,7 @@ class MembershipOwner(Protocol):
     def _on_assignment(self, partitions: Assignment) -> None: ...
     def _on_partitions_lost(self) -> None: ...
     def _fail(self, error: BaseException) -> None: ...
-    def _read_now(self) -> Assignment: ...
+    def _partitions_in_use(self) -> Assignment: ...
 
 
 class Membership:
@@ -151,7 +151,7 @@ class Membership:
     event loop.
     """
 
-    def __init__(self, calls: CoordinatorCalls, settings: MemberSettings, owner: MembershipOwner) -> None:
+    def __init__(self, calls: CoordinatorClient, settings: MemberSettings, owner: MembershipOwner) -> None:
         self.new_id: Callable[[], str] = lambda: uuid.uuid4().hex
         self.member_id = self.new_id()
         self.epoch = 0
@@ -160,22 +160,22 @@ class Membership:
         self._owner = owner
         self._assigned: Assignment = {}
         self._changed = asyncio.Event()
-        self._renewed = asyncio.Event()
+        self._session_renewed = asyncio.Event()
         self._valid_until = 0.0
-        self._is_doubtful = False
+        self._is_session_in_doubt = False
         """Whether the session may have expired, and no response since then has confirmed the membership."""
         self._has_ended = False
         self._may_have_joined = False
         self._began = 0.0
         """When the heartbeat in flight was sent."""
-        self._has_begun = asyncio.Event()
-        self._excused = 0.0
+        self._heartbeat_started = asyncio.Event()
+        self._excused_heartbeat_at = 0.0
         """The time (`_began`) of the heartbeat that `allow_overdue_heartbeat` no longer waits for."""
-        self._blocked_s = 0.0
+        self._loop_blocked_s = 0.0
         """For how many seconds the event loop was blocked, since the last heartbeat that was answered in time."""
-        self._ended = 0.0
+        self._heartbeat_ended_at = 0.0
         """When the last heartbeat ended and the next was due, or 0 if none has ended yet."""
-        self._has_overslept = False
+        self._was_expired_by_stall = False
         """Whether this member lost its last session because the event loop was blocked."""
         self._task: asyncio.Task[None] | None = None
 
@@ -191,13 +191,15 @@ class Membership:
     async def wait_until_valid(self) -> None:
         """Wait until the consumer group session is valid or the membership has ended."""
         while not self.is_valid and not self._has_ended:
-            self._renewed.clear()
-            await self._renewed.wait()
+            self._session_renewed.clear()
+            await self._session_renewed.wait()
 
     @property
-    def has_overslept(self) -> bool:
+    def is_expired_by_loop_stall(self) -> bool:
         """Whether this member's session has expired, or may just have expired, because the event loop was blocked."""
-        return self._has_overslept or self._late_s(None) * 1000 > self._settings.session_timeout_ms
+        return (
+            self._was_expired_by_stall or self._overdue_heartbeat_age_s(None) * 1000 > self._settings.session_timeout_ms
+        )
 
     async def allow_overdue_heartbeat(self) -> None:
         """Let an overdue heartbeat be sent after the application has blocked the event loop.
@@ -205,14 +207,14 @@ class Membership:
         Without this, no heartbeat would be sent between records, because iteration never waits while records are ready.
         """
         loop = asyncio.get_running_loop()
-        is_due = loop.time() - self._began > 1.2 * self._wait_ms / 1000
-        if self.epoch == 0 or not is_due or self._excused == self._began:
+        is_due = loop.time() - self._began > 1.2 * self._heartbeat_wait_ms / 1000
+        if self.epoch == 0 or not is_due or self._excused_heartbeat_at == self._began:
             return
-        self._excused = self._began
-        self._has_begun.clear()
+        self._excused_heartbeat_at = self._began
+        self._heartbeat_started.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CATCH_UP_S):
-                await self._has_begun.wait()
+                await self._heartbeat_started.wait()
                 await asyncio.sleep(SENDING_S)
 
     def confirm(self) -> None:
@@ -232,7 +234,7 @@ class Membership:
 
     def start(self) -> None:
         self._has_ended = False
-        self._ended = 0.0
+        self._heartbeat_ended_at = 0.0
         self._task = asyncio.create_task(self._run(), name=f"raftmq-member-{self._calls.group}")
 
     async def stop(self) -> None:
@@ -243,7 +245,7 @@ class Membership:
             self._task.cancel()
             await asyncio.wait([self._task])
             self._task = None
-        self._end()
+        self._mark_ended()
 
     async def leave(self) -> None:
         """Leave the group after reading has stopped. Other members get the partitions immediately or, if the request
@@ -270,34 +272,38 @@ class Membership:
             failure = InternalError(f"the membership failed: {error!r}")
             failure.__cause__ = error
             self._owner._fail(failure)
-        self._end()
+        self._mark_ended()
 
-    def _end(self) -> None:
+    def _mark_ended(self) -> None:
         self._has_ended = True
-        self._renewed.set()
+        self._session_renewed.set()
 
     async def _heartbeat(self) -> None:
         """Send one heartbeat to the group coordinator, and wait until it responds or another heartbeat is needed."""
         loop = asyncio.get_running_loop()
         began = self._began = loop.time()
-        self._has_begun.set()
-        if self._ended and began - self._ended > LATE_S:
-            self._blocked_s = began - self._ended
+        self._heartbeat_started.set()
+        if self._heartbeat_ended_at and began - self._heartbeat_ended_at > LATE_S:
+            self._loop_blocked_s = began - self._heartbeat_ended_at
         is_joining = self.epoch == 0
         self._changed.clear()
         call = asyncio.ensure_future(
-            self._calls.call_once(rpc_methods.HEARTBEAT, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS)
+            self._calls.call_once(
+                rpc_methods.HEARTBEAT,
+                self._build_heartbeat_request(),
+                timeout_ms=self._heartbeat_wait_ms + ANSWER_MARGIN_MS,
+            )
         )
         changed = asyncio.ensure_future(self._changed.wait())
         try:
             awaited = {call} if is_joining else {call, changed}
             planned_s = self._session_left_s()
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=planned_s)
-            late_s = self._late_s(planned_s)
-            self._blocked_s = max(self._blocked_s, late_s)
+            late_s = self._overdue_heartbeat_age_s(planned_s)
+            self._loop_blocked_s = max(self._loop_blocked_s, late_s)
             if late_s and not call.done():  # the answer may have arrived, and only has to be read
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=CATCH_UP_S)
-            self._ended = loop.time()
+            self._heartbeat_ended_at = loop.time()
             if call.done():
                 self._on_response(call.result(), began)
             elif not changed.done():
@@ -312,12 +318,12 @@ class Membership:
                 raise
             self._check_expiry()
             pause_s = max(RETRY_MS, error.retry_after_ms) / 1000
-            self._ended = loop.time() + pause_s
+            self._heartbeat_ended_at = loop.time() + pause_s
             await asyncio.sleep(pause_s)
         finally:
             if is_joining and not call.done():  # stopped while joining: a consumer can leave only after it has joined
                 await asyncio.wait({call}, timeout=LEAVE_TIMEOUT_MS / 1000)
-            if is_joining and not _surely_failed(call):
+            if is_joining and not _was_not_applied(call):
                 self._may_have_joined = True  # whether the answer is processed or not
             for future in (call, changed):
                 future.cancel()
@@ -325,33 +331,33 @@ class Membership:
 
     def _session_left_s(self) -> float | None:
         """Return the seconds until the session may expire, or None if there is none or it may have expired already."""
-        if self.epoch == 0 or self._is_doubtful:
+        if self.epoch == 0 or self._is_session_in_doubt:
             return None
         return max(0.0, self._valid_until - asyncio.get_running_loop().time())
 
-    def _late_s(self, planned_s: float | None) -> float:
+    def _overdue_heartbeat_age_s(self, planned_s: float | None) -> float:
         """Return how many seconds ago the current heartbeat was sent if a blocked event loop made it overdue, and 0
         otherwise.
 
         `planned_s` is the longest wait that was planned for the heartbeat.
         """
         took_s = asyncio.get_running_loop().time() - self._began
-        limit_s = (self._wait_ms + ANSWER_MARGIN_MS) / 1000
+        limit_s = (self._heartbeat_wait_ms + ANSWER_MARGIN_MS) / 1000
         is_late = took_s > LATE_S + (limit_s if planned_s is None else min(limit_s, planned_s))
         return took_s if is_late else 0.0
 
     @property
-    def _wait_ms(self) -> int:
+    def _heartbeat_wait_ms(self) -> int:
         return min(WAIT_MS, self._settings.session_timeout_ms // 3)
 
-    def _request(self) -> groups_pb2.HeartbeatRequest:
+    def _build_heartbeat_request(self) -> groups_pb2.HeartbeatRequest:
         settings = self._settings
         request = groups_pb2.HeartbeatRequest(
             group=self._calls.group,
             member_id=self.member_id,
             member_epoch=self.epoch,
             instance_id=settings.instance_id,
-            owned=to_proto({*self._assigned.items(), *self._owner._read_now().items()}),
+            owned=assignment_to_proto({*self._assigned.items(), *self._owner._partitions_in_use().items()}),
         )
         if self.epoch == 0:
             request.topics.extend(settings.topics)
@@ -361,7 +367,7 @@ class Membership:
             request.session_timeout.FromMilliseconds(settings.session_timeout_ms)
             request.rebalance_timeout.FromMilliseconds(settings.rebalance_timeout_ms)
         else:
-            request.max_wait.FromMilliseconds(self._wait_ms)
+            request.max_wait.FromMilliseconds(self._heartbeat_wait_ms)
         return request
 
     def _on_response(self, response: groups_pb2.HeartbeatResponse, began: float) -> None:
@@ -373,9 +379,9 @@ class Membership:
             else:
                 self._rejoin()
             return
-        self._is_doubtful = False
-        self._blocked_s = 0.0
-        self._renewed.set()
+        self._is_session_in_doubt = False
+        self._loop_blocked_s = 0.0
+        self._session_renewed.set()
         self.epoch = response.member_epoch
         assigned = {(topic.topic, number): topic.topic_id for topic in response.assigned for number in topic.partitions}
         if assigned != self._assigned:
@@ -389,8 +395,8 @@ class Membership:
         member id in the group with partitions that nobody reads. With an instance id, it would also evict the member
         that has taken the id over.
         """
-        if self.epoch and not self._is_doubtful and asyncio.get_running_loop().time() >= self._valid_until:
-            self._is_doubtful = True
+        if self.epoch and not self._is_session_in_doubt and asyncio.get_running_loop().time() >= self._valid_until:
+            self._is_session_in_doubt = True
             self._forget()
 
     def _rejoin(self) -> None:
@@ -399,21 +405,21 @@ class Membership:
         """
         self.member_id = self.new_id()
         self.epoch = 0
-        self._is_doubtful = False
+        self._is_session_in_doubt = False
         self._forget()
 
     def _forget(self) -> None:
         if self._assigned:
-            self._log_reason()
+            self._log_session_loss()
         self._assigned = {}
         self._owner._on_partitions_lost()
 
-    def _log_reason(self) -> None:
+    def _log_session_loss(self) -> None:
         session_ms = self._settings.session_timeout_ms
         group = self._calls.group
-        blocked_s = max(self._blocked_s, self._late_s(None))
-        self._has_overslept = blocked_s * 1000 > session_ms
-        if self._has_overslept:
+        blocked_s = max(self._loop_blocked_s, self._overdue_heartbeat_age_s(None))
+        self._was_expired_by_stall = blocked_s * 1000 > session_ms
+        if self._was_expired_by_stall:
             _log.warning(
                 "group %s: the event loop was blocked for about %.1f s, longer than this member's session lasts "
                 "(session_timeout_ms=%d), so no heartbeat was sent: others may read its partitions now, and "
@@ -432,13 +438,13 @@ class Membership:
             )
 
 
-def _surely_failed(call: asyncio.Future[Any]) -> bool:
+def _was_not_applied(call: asyncio.Future[Any]) -> bool:
     """Return whether the call has ended and was certainly not applied."""
     error = call.exception() if call.done() and not call.cancelled() else None
     return isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
 
 
-def to_proto(partitions: Iterable[tuple[Partition, int]]) -> list[groups_pb2.TopicPartitions]:
+def assignment_to_proto(partitions: Iterable[tuple[Partition, int]]) -> list[groups_pb2.TopicPartitions]:
     """Convert assigned partitions to protobuf messages, one per topic, in sorted order."""
     numbers: dict[tuple[str, int], list[int]] = {}
     for (topic, number), topic_id in sorted(partitions):

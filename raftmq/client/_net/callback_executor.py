@@ -93,20 +93,20 @@ class ThreadedCallback:
     def __init__(self, function: Callable[..., object], pool: Executor) -> None:
         self._function = function
         self._pool = pool
-        self._is_for_loop = False
+        self._needs_event_loop = False
 
     async def __call__(self, *args: object) -> None:
         call = partial(self._function, *args)
-        result = call() if self._is_for_loop else await self._on_thread(call)
+        result = call() if self._needs_event_loop else await self._call_in_thread(call)
         if inspect.isawaitable(result):
-            self._is_for_loop = True
+            self._needs_event_loop = True
             await result
 
-    async def _on_thread(self, call: Callable[[], object]) -> object:
+    async def _call_in_thread(self, call: Callable[[], object]) -> object:
         try:
             return await run_in_thread(call, self._pool)
         except RuntimeError as error:
             if not str(error).startswith(_WITHOUT_LOOP):
                 raise
-        self._is_for_loop = True
+        self._needs_event_loop = True
         return call()

@@ -11,7 +11,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from raftmq.client._net.connection_monitor import Link, Options, ThroughputEstimator
-from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
+from raftmq.client._net.event_loop import check_loop, is_current_task_cancelling, note_grpc_channel_opening
 from raftmq.client._net.login import LoginCall, Metadata, Session
 from raftmq.client._produce.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status, rpc_methods
@@ -116,12 +116,12 @@ class NodeChannel:
         self._credentials = credentials
         self._was_connected = False
         self._session = session or Session()
-        note_channel()
-        self._links = [self._dial()]
-        self._closing: set[asyncio.Task[None]] = set()
+        note_grpc_channel_opening()
+        self._links = [self._create_link()]
+        self._link_close_tasks: set[asyncio.Task[None]] = set()
         self._sent, self._received = ThroughputEstimator(), ThroughputEstimator()
-        self._stream = ProduceStream(self._open_stream, self._translate)
-        self._shown_by_stream = self._session.metadata
+        self._stream = ProduceStream(self._open_stream, self._translate_rpc_error)
+        self._stream_auth_metadata = self._session.metadata
         self._avoid_until = 0.0
 
     @property
@@ -136,16 +136,16 @@ class NodeChannel:
         return Unavailable(message, outcome=Outcome.NOT_APPLIED, metadata={"host": self.address.host})
 
     def _open_stream(self) -> Any:
-        self._shown_by_stream = self._session.metadata
-        return self._links[0].on(rpc_methods.PRODUCE_STREAM)(None, metadata=self._shown_by_stream)
+        self._stream_auth_metadata = self._session.metadata
+        return self._links[0].on(rpc_methods.PRODUCE_STREAM)(None, metadata=self._stream_auth_metadata)
 
-    def _dial(self) -> Link:
+    def _create_link(self) -> Link:
         shown = None if self._credentials is None else self._credentials.pems
-        link = Link(self._open, CHANNEL_OPTIONS, self._on_link_lost, self._load_s)
+        link = Link(self._open_grpc_channel, CHANNEL_OPTIONS, self._on_link_lost, self._in_flight_transfer_s)
         link.shown = shown
         return link
 
-    def _open(self, options: Options) -> grpc.aio.Channel:
+    def _open_grpc_channel(self, options: Options) -> grpc.aio.Channel:
         if self._credentials is None:
             return grpc.aio.insecure_channel(str(self.address), options=options)
         return self._credentials.dial(str(self.address), options)
@@ -158,7 +158,7 @@ class NodeChannel:
         for link in self._links:
             if link.calls < CALLS_MAX:
                 return link
-        self._links.append(self._dial())
+        self._links.append(self._create_link())
         return self._links[-1]
 
     def _on_link_lost(self, link: Link) -> None:
@@ -170,13 +170,19 @@ class NodeChannel:
     def _replace(self, link: Link) -> None:
         self._links.remove(link)
         if not self._links:
-            self._links.append(self._dial())
+            self._links.append(self._create_link())
         closing = asyncio.create_task(link.close(), name="raftmq-lost-connection")
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._link_close_tasks.add(closing)
+        closing.add_done_callback(self._link_close_tasks.discard)
 
-    def _load_s(self) -> float:
-        return max(estimator.load_ms if estimator.is_known else 0 for estimator in (self._sent, self._received)) / 1000
+    def _in_flight_transfer_s(self) -> float:
+        return (
+            max(
+                estimator.in_flight_transfer_ms if estimator.is_known else 0
+                for estimator in (self._sent, self._received)
+            )
+            / 1000
+        )
 
     async def _wait_until_connected(self, link: Link, timeout_ms: int) -> int:
         """Wait until the connection is established, and return the milliseconds that remain of `timeout_ms`. Raises
@@ -258,7 +264,7 @@ class NodeChannel:
         link = self._acquire_link()
 
         def start(left_ms: int, more_ms: int) -> Awaitable[Response]:
-            send: Any = link.receives() if method is rpc_methods.RECEIVE else link.on(method)
+            send: Any = link.receive_callable() if method is rpc_methods.RECEIVE else link.on(method)
             started: Awaitable[Response] = send(
                 request, timeout=(left_ms + more_ms) / 1000, metadata=self._session.metadata
             )
@@ -298,7 +304,7 @@ class NodeChannel:
             try:
                 return await self._await_response(self._links[0], start, timeout_ms, load)
             except Unauthenticated:
-                if not await self._sign_in_again(self._shown_by_stream, delay_s):
+                if not await self._sign_in_again(self._stream_auth_metadata, delay_s):
                     raise
         return await self._await_response(self._links[0], start, timeout_ms, load)
 
@@ -310,7 +316,7 @@ class NodeChannel:
         link = self._links[0]
 
         def on_result(result: broker_pb2.ProduceResponse | RaftmqError) -> None:
-            is_heard = not (isinstance(result, RaftmqError) and grpc_status.is_bare(result))
+            is_heard = not (isinstance(result, RaftmqError) and grpc_status.is_transport_error(result))
             if not is_heard:
                 self._note_failure()
             link.end(is_heard=is_heard)
@@ -328,7 +334,7 @@ class NodeChannel:
 
         `start` receives the node's timeout and the extra time for the transfer.
         """
-        more_ms = 0 if load is None else self._begin(load, timeout_ms)
+        more_ms = 0 if load is None else self._begin_transfer(load, timeout_ms)
         link.begin(timeout_ms / 1000 if more_ms else None)
         is_heard = False
         try:
@@ -336,19 +342,19 @@ class NodeChannel:
             if load is None:
                 response = await start(left_ms, 0)
             else:
-                response = await self._measure_response(start(left_ms, more_ms), load)
+                response = await self._await_and_measure_throughput(start(left_ms, more_ms), load)
             is_heard = True
             return response
         except grpc.aio.AioRpcError as rpc_error:
-            error = self._translate(rpc_error)
-            is_heard = not grpc_status.is_bare(error)
+            error = self._translate_rpc_error(rpc_error)
+            is_heard = not grpc_status.is_transport_error(error)
         except RaftmqError as raftmq_error:
             error = raftmq_error
-            is_heard = not grpc_status.is_bare(error)
+            is_heard = not grpc_status.is_transport_error(error)
             if not is_heard:
                 self._note_failure()
         except (asyncio.CancelledError, grpc.aio.UsageError):  # UsageError: closed before the call could begin
-            if is_cancelled():
+            if is_current_task_cancelling():
                 raise
             error = self._interrupted_error(link)
         finally:
@@ -359,14 +365,14 @@ class NodeChannel:
         # Raise outside the handler, because chaining the gRPC error would only repeat its text.
         raise error
 
-    def _begin(self, load: CallSize, timeout_ms: int) -> int:
+    def _begin_transfer(self, load: CallSize, timeout_ms: int) -> int:
         """Count a call's request and response bytes as in flight, and return the extra timeout, in milliseconds, that
         transferring them requires.
         """
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 
-    async def _measure_response(self, response: Awaitable[Response], load: CallSize) -> Response:
+    async def _await_and_measure_throughput(self, response: Awaitable[Response], load: CallSize) -> Response:
         loop = asyncio.get_running_loop()
         began = loop.time()
         sent = self._sent.in_flight
@@ -398,15 +404,15 @@ class NodeChannel:
                 yield response
             return
         except grpc.aio.AioRpcError as rpc_error:
-            error = self._translate(rpc_error)
+            error = self._translate_rpc_error(rpc_error)
         finally:
             call.cancel()
         raise error
 
-    def _translate(self, rpc_error: grpc.aio.AioRpcError) -> RaftmqError:
+    def _translate_rpc_error(self, rpc_error: grpc.aio.AioRpcError) -> RaftmqError:
         trailers = cast("Iterable[tuple[str, str | bytes]]", rpc_error.trailing_metadata() or ())
         error = grpc_status.decode(rpc_error.code().name, rpc_error.details() or "", trailers)
-        if grpc_status.is_bare(error):
+        if grpc_status.is_transport_error(error):
             self._note_failure()
             error.message = f"{self.address}: {error.message}"
             error.args = (error.message,)
@@ -414,7 +420,7 @@ class NodeChannel:
 
     async def close(self) -> None:
         await self._stream.close()
-        await asyncio.gather(*(link.close() for link in self._links), *self._closing)
+        await asyncio.gather(*(link.close() for link in self._links), *self._link_close_tasks)
 
 
 class ClientClosed(Unavailable):

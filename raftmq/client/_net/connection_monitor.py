@@ -50,10 +50,10 @@ class ThroughputEstimator:
         bytes.
         """
         self.in_flight += size
-        return self.load_ms
+        return self.in_flight_transfer_ms
 
     @property
-    def load_ms(self) -> int:
+    def in_flight_transfer_ms(self) -> int:
         """The milliseconds that transferring all bytes in flight may take."""
         if self.in_flight < SMALL_BYTES:
             return 0
@@ -106,38 +106,38 @@ class Link:
         # Without this option, links to the same node would share a connection.
         self._options = (*options, ("grpc.use_local_subchannel_pool", 1))
         self._dial = dial
-        self._lost = lost
-        self._load_s = load_s
-        self._methods: dict[AnyRpc, Any] = {}
-        self._receives: ReceiveStreams | None = None
+        self._on_lost = lost
+        self._in_flight_transfer_s = load_s
+        self._rpc_callables: dict[AnyRpc, Any] = {}
+        self._receive_streams: ReceiveStreams | None = None
         self.channel = dial(self._options)
         self.shown: Pems | None = None
         """The certificates with which the connection was made, or older ones."""
         self.calls = 0
         """Number of open calls."""
         self.is_lost = False
-        self._is_awaited = False
+        self._is_awaiting_response = False
         self._quiet_since = 0.0
         self._probe_after_s = QUIET_S
         # Invariant: while a response is awaited, a timer runs or a health check is in flight.
-        self._timer: asyncio.TimerHandle | None = None
+        self._silence_timer: asyncio.TimerHandle | None = None
         self._probe_task: asyncio.Task[None] | None = None
 
     def on(self, method: AnyRpc) -> Any:
         """Return a callable that invokes the gRPC method `method` over this connection."""
-        stub = self._methods.get(method)
+        stub = self._rpc_callables.get(method)
         if stub is None:
             make = self.channel.stream_stream if isinstance(method, StreamMethod) else self.channel.unary_unary
-            stub = self._methods[method] = make(
+            stub = self._rpc_callables[method] = make(
                 method.path, method.request.SerializeToString, method.response.FromString
             )
         return stub
 
-    def receives(self) -> ReceiveStreams:
+    def receive_callable(self) -> ReceiveStreams:
         """Return a callable that sends Receive requests over this connection."""
-        if self._receives is None:
-            self._receives = ReceiveStreams(self.on(rpc_methods.RECEIVE), self.on(rpc_methods.WORK))
-        return self._receives
+        if self._receive_streams is None:
+            self._receive_streams = ReceiveStreams(self.on(rpc_methods.RECEIVE), self.on(rpc_methods.WORK))
+        return self._receive_streams
 
     def begin(self, probe_after_s: float | None = None) -> None:
         """Record the start of a gRPC call. If the node does not respond for `probe_after_s` seconds (by default
@@ -145,14 +145,14 @@ class Link:
         """
         loop = asyncio.get_running_loop()
         self.calls += 1
-        if not self._is_awaited:
-            self._is_awaited = True
+        if not self._is_awaiting_response:
+            self._is_awaiting_response = True
             self._quiet_since = loop.time()
         if probe_after_s is not None and probe_after_s < self._probe_after_s:
             self._probe_after_s = max(probe_after_s, PROBE_AFTER_MIN_S)
             self._stop_timer()
-        if self._timer is None and self._probe_task is None:
-            self._timer = loop.call_later(self._probe_after_s, self._check_silence)
+        if self._silence_timer is None and self._probe_task is None:
+            self._silence_timer = loop.call_later(self._probe_after_s, self._check_silence)
 
     def end(self, *, is_heard: bool) -> None:
         """Record that a call has ended. `is_heard` means that the node responded."""
@@ -162,18 +162,18 @@ class Link:
 
     def _note_activity(self) -> None:
         self._quiet_since = asyncio.get_running_loop().time()
-        self._is_awaited = self.calls > 0
+        self._is_awaiting_response = self.calls > 0
 
     def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._silence_timer is not None:
+            self._silence_timer.cancel()
+            self._silence_timer = None
 
     async def close(self) -> None:
         """Close the connection and end its calls. Idempotent."""
         self._stop_timer()
-        if self._receives is not None:
-            self._receives.close()
+        if self._receive_streams is not None:
+            self._receive_streams.close()
         probe = self._probe_task
         self._probe_task = None
         if probe is not None and probe is not asyncio.current_task():
@@ -182,20 +182,20 @@ class Link:
         await self.channel.close(grace=None)
 
     def _check_silence(self) -> None:
-        self._timer = None
-        if not self._is_awaited:
+        self._silence_timer = None
+        if not self._is_awaiting_response:
             self._probe_after_s = QUIET_S
             return
         loop = asyncio.get_running_loop()
         left_s = self._quiet_since + self._probe_after_s - loop.time()
         if left_s > 0:
-            self._timer = loop.call_later(left_s, self._check_silence)
+            self._silence_timer = loop.call_later(left_s, self._check_silence)
         else:
             self._probe_task = loop.create_task(self._probe(), name="raftmq-is-it-there")
 
     async def _probe(self) -> None:
         probed_at = asyncio.get_running_loop().time()
-        limit_s = max(min(self._probe_after_s, PROBE_TIMEOUT_S), min(self._load_s(), PROBE_TIMEOUT_MAX_S))
+        limit_s = max(min(self._probe_after_s, PROBE_TIMEOUT_S), min(self._in_flight_transfer_s(), PROBE_TIMEOUT_MAX_S))
         is_up = await is_responsive(self._dial, self._options, limit_s)
         self._probe_task = None
         if is_up or self._quiet_since > probed_at:
@@ -203,7 +203,7 @@ class Link:
             self._check_silence()
         else:
             self.is_lost = True
-            self._lost(self)
+            self._on_lost(self)
 
 
 async def is_responsive(dial: Dial, options: Options, limit_s: float) -> bool:

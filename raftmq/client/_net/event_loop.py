@@ -20,7 +20,7 @@ from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 
 
-class _Process:
+class _ForkState:
     with_channels = 0
     """The pid of the process that first opened a channel, or 0 if none has. After fork(), gRPC's threads do not exist
     in the child and their locks stay locked, so calls hang or crash, even on new channels.
@@ -30,10 +30,10 @@ class _Process:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=partial(setattr, _Process, "is_child", True))
+    os.register_at_fork(after_in_child=partial(setattr, _ForkState, "is_child", True))
 
 
-def check_threads() -> None:
+def check_not_monkey_patched() -> None:
     """Check that gevent or eventlet has not patched threads or ``select``. Raises RuntimeError otherwise.
 
     gRPC needs the real ones, and would hang forever without them.
@@ -45,16 +45,16 @@ def check_threads() -> None:
         )
 
 
-def note_channel() -> None:
+def note_grpc_channel_opening() -> None:
     """Record that this process is about to open a gRPC channel. Raises RuntimeError if gRPC cannot work in it."""
-    check_threads()
-    check_process()
-    _Process.with_channels = os.getpid()
+    check_not_monkey_patched()
+    check_fork_safety()
+    _ForkState.with_channels = os.getpid()
 
 
-def check_process() -> None:
+def check_fork_safety() -> None:
     """Check that this process was not forked from one with gRPC channels. Raises RuntimeError otherwise."""
-    if _Process.with_channels and _Process.with_channels != os.getpid():
+    if _ForkState.with_channels and _ForkState.with_channels != os.getpid():
         refuse_after_fork()
 
 
@@ -68,7 +68,7 @@ def refuse_after_fork() -> NoReturn:
 def check_loop(what: str, loop: asyncio.AbstractEventLoop) -> None:
     """Check that the running event loop is `loop`, to which `what` belongs. Raises RuntimeError otherwise."""
     if asyncio.get_running_loop() is not loop:
-        check_process()
+        check_fork_safety()
         raise RuntimeError(
             f"{what} belongs to another event loop: create one client per event loop, or use raftmq.blocking, "
             "which works in any thread"
@@ -109,13 +109,13 @@ class LoopAffinity:
         if self._loop is not None and self._loop.is_running():
             self._loop.call_soon_threadsafe(callback)
 
-    def is_elsewhere(self) -> bool:
+    def is_outside_loop(self) -> bool:
         """Return whether the caller certainly runs outside the object's event loop, so that `check` would raise.
 
         This is cheap enough to call per record, whereas ``get_running_loop`` makes a system call before Python 3.12. It
         misses another loop in the same thread.
         """
-        return self._thread != threading.get_ident() or _Process.is_child
+        return self._thread != threading.get_ident() or _ForkState.is_child
 
     def check(self) -> None:
         """Check that the object was opened in the running event loop. Raises RuntimeError otherwise."""
@@ -128,7 +128,7 @@ class LoopAffinity:
 Result = TypeVar("Result")
 
 
-def is_cancelled() -> bool:
+def is_current_task_cancelling() -> bool:
     """Return whether the current task is being cancelled. This distinguishes a real cancellation from the
     CancelledError that gRPC raises for a call on a closed channel.
     """
@@ -186,16 +186,16 @@ class LoopThread:
     """
 
     def __init__(self) -> None:
-        check_threads()
-        self._process = os.getpid()
+        check_not_monkey_patched()
+        self._owner_pid = os.getpid()
         self._loop = asyncio.new_event_loop()
-        self._waits: set[Future[Any]] = set()
+        self._waiter_futures: set[Future[Any]] = set()
         """One future for each application thread that waits in `run`."""
-        self._exit: BaseException | None = None
-        self._left: frozenset[Future[Any]] = frozenset()
-        """The waits that were interrupted to raise `_exit`."""
-        self._is_exit_due = False
-        """Whether `_exit` still has to be raised in an application thread."""
+        self._exit_exception: BaseException | None = None
+        self._interrupted_waiters: frozenset[Future[Any]] = frozenset()
+        """The waits that were interrupted to raise `_exit_exception`."""
+        self._is_exit_pending = False
+        """Whether `_exit_exception` still has to be raised in an application thread."""
         self._is_stopping = False
         self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
         self._thread.start()
@@ -212,7 +212,7 @@ class LoopThread:
         """Whether the event loop thread runs in this process. After fork(), the child has this object but not the
         thread.
         """
-        return self._process == os.getpid()
+        return self._owner_pid == os.getpid()
 
     @property
     def is_current(self) -> bool:
@@ -231,16 +231,16 @@ class LoopThread:
                 "deadlock: make blocking calls from another thread"
             )
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        self._waits.add(future)
+        self._waiter_futures.add(future)
         try:
             result = future.result()
         except BaseException:
-            if future in self._left and self._exit is not None:
-                raise self._exit from None
+            if future in self._interrupted_waiters and self._exit_exception is not None:
+                raise self._exit_exception from None
             future.cancel()
             raise
         finally:
-            self._waits.discard(future)
+            self._waiter_futures.discard(future)
         self.raise_exit()
         return result
 
@@ -249,21 +249,21 @@ class LoopThread:
 
         This happens only once. Later waits are not interrupted, so that the application can close everything.
         """
-        if self._exit is None:
-            self._exit = error
-            waits = tuple(self._waits)
-            self._left = frozenset(waits)
+        if self._exit_exception is None:
+            self._exit_exception = error
+            waits = tuple(self._waiter_futures)
+            self._interrupted_waiters = frozenset(waits)
             ended = [future.cancel() for future in waits]
-            self._is_exit_due = True not in ended
+            self._is_exit_pending = True not in ended
 
     def raise_exit(self) -> None:
         """Raise the pending exception, such as SystemExit, that an application callback raised to exit the program.
 
         The exception is raised only once.
         """
-        if self._is_exit_due and self._exit is not None:
-            self._is_exit_due = False
-            raise self._exit
+        if self._is_exit_pending and self._exit_exception is not None:
+            self._is_exit_pending = False
+            raise self._exit_exception
 
     async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
         """Run `work` outside the event loop, on `pool` or a new thread, so that it can make blocking client calls."""
@@ -317,15 +317,15 @@ class Waited(Generic[T]):
     def __init__(self, thread: Callable[[], LoopThread], take: Callable[[], Coroutine[Any, Any, T | None]]) -> None:
         self._thread = thread
         self._take = take
-        self._taken: deque[T] = deque()
+        self._buffered_items: deque[T] = deque()
 
     @property
     def has_unseen(self) -> bool:
         """Whether an item has been fetched but not yet returned to the application."""
-        return bool(self._taken)
+        return bool(self._buffered_items)
 
     def forget_unseen(self) -> None:
-        self._taken.clear()
+        self._buffered_items.clear()
 
     def __iter__(self) -> Self:
         return self
@@ -333,15 +333,15 @@ class Waited(Generic[T]):
     def __next__(self) -> T:
         while True:
             try:
-                return self._taken.popleft()
+                return self._buffered_items.popleft()
             except IndexError:
-                if not self._thread().run(self._fill()):
+                if not self._thread().run(self._buffer_next_item()):
                     raise StopIteration from None
 
-    async def _fill(self) -> bool:
+    async def _buffer_next_item(self) -> bool:
         item = await self._take()
         if item is not None:
-            self._taken.append(item)
+            self._buffered_items.append(item)
         return item is not None
 
     def close(self) -> None:

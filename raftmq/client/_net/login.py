@@ -79,35 +79,35 @@ class Session:
     ) -> None:
         """Create a session. Without `get_token`, the credentials never change. If `signs_in_first` is False, the client
         logs in only after a node has rejected it."""
-        self._plain: Metadata = (("raftmq-client-id", client_id),) if client_id else ()
-        self.metadata: Metadata | None = self._plain or None
+        self._client_id_metadata: Metadata = (("raftmq-client-id", client_id),) if client_id else ()
+        self.metadata: Metadata | None = self._client_id_metadata or None
         """The metadata to send with each request."""
         self.is_signed_in = get_token is None or not signs_in_first
         """If False, `sign_in` must run before the next request."""
         self.was_accepted = False
         self._has_token_source = has_token_source
         self._get_token = get_token
-        self._signing_in = SingleFlight("raftmq-sign-in", self._sign_in)
+        self._shared_sign_in = SingleFlight("raftmq-sign-in", self._sign_in)
         self._channel: LoginChannel | None = None
         """The channel that last needed a token, which is known to be connected."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._renewal: asyncio.Task[None] | None = None
+        self._renewal_timer: asyncio.TimerHandle | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
     @property
     def retry_delays_s(self) -> Sequence[float]:
         """The delay before each retry of an unauthenticated call. A token that never worked is simply wrong."""
         return NEW_TOKEN_S if self._has_token_source and self.was_accepted else (0.0,)
 
-    def show(self, token: str) -> None:
+    def set_bearer_token(self, token: str) -> None:
         check_token_size(token)  # gRPC would report a much larger one as a temporary failure
-        self.metadata = (*self._plain, ("authorization", f"Bearer {token}"))
+        self.metadata = (*self._client_id_metadata, ("authorization", f"Bearer {token}"))
         self.is_signed_in = True
 
     async def sign_in(self, channel: LoginChannel) -> None:
         """Log in through `channel`, unless the client is already logged in. Raises RaftmqError."""
         if not self.is_signed_in:
             self._channel = channel
-            await self._signing_in.result()
+            await self._shared_sign_in.result()
 
     async def renew_after_rejection(self, shown: Metadata | None, channel: LoginChannel | None) -> bool:
         """Log in again after a node rejected the credentials in `shown`, and return whether there are new credentials
@@ -117,24 +117,26 @@ class Session:
         """
         if self._get_token is not None and self.metadata is shown:
             self._channel = channel
-            await self._signing_in.result()
+            await self._shared_sign_in.result()
         return self.metadata is not shown
 
     async def _sign_in(self) -> None:
         assert self._get_token is not None
         assert self._channel is not None
         token, valid_s = await self._get_token(self._channel)
-        self.show(token)
+        self.set_bearer_token(token)
         if valid_s is not None:
-            self._renew_in(valid_s * RENEWED_AT)
+            self._schedule_renewal(valid_s * RENEWED_AT)
 
-    def _renew_in(self, seconds: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(max(seconds, RENEW_AGAIN_S), self._renew)
+    def _schedule_renewal(self, seconds: float) -> None:
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
+        self._renewal_timer = asyncio.get_running_loop().call_later(
+            max(seconds, RENEW_AGAIN_S), self._start_renewal_task
+        )
 
-    def _renew(self) -> None:
-        self._renewal = asyncio.create_task(self._renew_now(), name="raftmq-renew-session")
+    def _start_renewal_task(self) -> None:
+        self._renewal_task = asyncio.create_task(self._renew_now(), name="raftmq-renew-session")
 
     async def _renew_now(self) -> None:
         try:
@@ -142,16 +144,16 @@ class Session:
         except Unauthenticated:
             pass  # the next call reports the error
         except RaftmqError:
-            self._renew_in(RENEW_AGAIN_S)
+            self._schedule_renewal(RENEW_AGAIN_S)
 
     async def close(self) -> None:
         """Stop renewing the session. This method is idempotent."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._renewal is not None:
-            self._renewal.cancel()
-            await asyncio.wait({self._renewal})
-        await self._signing_in.close()
+        if self._renewal_timer is not None:
+            self._renewal_timer.cancel()
+        if self._renewal_task is not None:
+            self._renewal_task.cancel()
+            await asyncio.wait({self._renewal_task})
+        await self._shared_sign_in.close()
 
 
 async def _resolve_secret(secret: Secret, field: str) -> str:
@@ -167,7 +169,7 @@ async def _resolve_secret(secret: Secret, field: str) -> str:
     return text
 
 
-async def _token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
+async def _get_external_token(source: Secret, _channel: LoginChannel) -> tuple[str, None]:
     """Return the current token from an external identity provider. Its lifetime is unknown."""
     return (await _resolve_secret(source, "token")).removeprefix("\N{BYTE ORDER MARK}"), None
 
@@ -259,7 +261,7 @@ async def _read_response(call: LoginCall) -> access_pb2.LoginResponse:
     return login_response
 
 
-def session_of(
+def create_session(
     client_id: str, user: str | None, password: Secret | None, token: Secret | None, credentials: Credentials | None
 ) -> Session:
     """Return the session for the arguments of ``connect``, or else for the environment. Raises InvalidArgument.
@@ -275,9 +277,9 @@ def session_of(
         if credentials is None:
             raise InvalidArgument("a token requires 'tls', because it is never sent in plain text", field="token")
         if not isinstance(token, str):
-            return Session(client_id, partial(_token, token), has_token_source=True)
+            return Session(client_id, partial(_get_external_token, token), has_token_source=True)
         session = Session(client_id)
-        session.show(token)
+        session.set_bearer_token(token)
         return session
     if user is None and password is not None:
         raise InvalidArgument("a user name is required with a password", field="user")
@@ -316,13 +318,13 @@ class SecretFile:
     def __init__(self, path: Path) -> None:
         """Read the file for the first time. Raises InvalidArgument if it cannot be read."""
         self._path = path.absolute()  # the program may change its directory
-        self._last = read_password(self._path)
+        self._last_secret = read_password(self._path)
 
     def __call__(self) -> str:
         if self._path.is_file():
             with suppress(InvalidArgument):
-                self._last = read_password(self._path) or self._last
-        return self._last
+                self._last_secret = read_password(self._path) or self._last_secret
+        return self._last_secret
 
 
 def read_password(file: Path) -> str:

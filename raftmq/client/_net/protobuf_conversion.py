@@ -114,7 +114,7 @@ def unknown_option_error(
     return InvalidArgument(f"{what} has no option {name}{meant}", field=prefix + name)
 
 
-def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list[int]:
+def select_partition_numbers(topic: TopicDescription, chosen: Sequence[int] | None) -> list[int]:
     """Return the numbers of the `chosen` partitions, or of all if it is None. Raises UnknownPartition."""
     existing = [partition.partition for partition in topic.partitions]
     wanted = existing if chosen is None else list(dict.fromkeys(chosen))

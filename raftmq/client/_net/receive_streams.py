@@ -51,10 +51,10 @@ class ReceiveStreams:
 
     def __init__(self, receive: Callable[..., Any], work: Callable[..., Any]) -> None:
         self._receive = receive
-        self._work = work
-        self._idle: dict[Key, _Stream] = {}
+        self._work_stream_rpc = work
+        self._idle_streams: dict[Key, _Stream] = {}
         """The streams that have no request in flight."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._idle_close_timer: asyncio.TimerHandle | None = None
         self._avoid_until = 0.0
 
     async def __call__(
@@ -73,14 +73,14 @@ class ReceiveStreams:
 
     def close(self) -> None:
         """Close the idle streams. The others end with the connection."""
-        if self._timer is not None:
-            self._timer.cancel()
-        while self._idle:
-            self._idle.popitem()[1].close()
+        if self._idle_close_timer is not None:
+            self._idle_close_timer.cancel()
+        while self._idle_streams:
+            self._idle_streams.popitem()[1].close()
 
     def _take_idle_stream(self, key: Key, metadata: Metadata | None) -> _Stream | None:
         """Remove and return the idle stream for `key`, unless it has ended or has outdated credentials."""
-        stream = self._idle.pop(key, None)
+        stream = self._idle_streams.pop(key, None)
         if stream is not None and (stream.metadata is not metadata or (stream.call is not None and stream.call.done())):
             stream.close()
             return None
@@ -93,7 +93,7 @@ class ReceiveStreams:
         message = queue_pb2.WorkRequest(receive_timeout_ms=max(1, int(timeout_s * 1000)))
         message.subscription.CopyFrom(request)
         if stream.call is None:
-            stream.call = self._work(metadata=stream.metadata)
+            stream.call = self._work_stream_rpc(metadata=stream.metadata)
         try:
             async with asyncio.timeout(timeout_s):
                 with contextlib.suppress(asyncio.InvalidStateError):  # the stream has ended, and `read` says why
@@ -115,19 +115,26 @@ class ReceiveStreams:
     def _keep_or_close(self, key: Key, stream: _Stream, *, is_offered: bool) -> None:
         """Keep `stream` for the next request with this key if possible, and close it otherwise."""
         loop = asyncio.get_running_loop()
-        if not is_offered or key in self._idle or len(self._idle) >= STREAMS_MAX or loop.time() < self._avoid_until:
+        if (
+            not is_offered
+            or key in self._idle_streams
+            or len(self._idle_streams) >= STREAMS_MAX
+            or loop.time() < self._avoid_until
+        ):
             stream.close()
             return
         stream.is_recent = True
-        self._idle[key] = stream
-        self._timer = self._timer or loop.call_later(IDLE_S, self._close_unused)
+        self._idle_streams[key] = stream
+        self._idle_close_timer = self._idle_close_timer or loop.call_later(IDLE_S, self._close_unused)
 
     def _close_unused(self) -> None:
-        for key, stream in list(self._idle.items()):
+        for key, stream in list(self._idle_streams.items()):
             if not stream.is_recent:
-                self._idle.pop(key).close()
+                self._idle_streams.pop(key).close()
             stream.is_recent = False
-        self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._close_unused) if self._idle else None
+        self._idle_close_timer = (
+            asyncio.get_running_loop().call_later(IDLE_S, self._close_unused) if self._idle_streams else None
+        )
 
 
 def _is_from_older_release(error: BaseException) -> bool:

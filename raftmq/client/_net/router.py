@@ -105,7 +105,7 @@ class ClusterImage:
             self.version = response.metadata_version
             self.nodes = {n.node_id: protobuf_conversion.node(n) for n in response.nodes}
             topics = {t.name: protobuf_conversion.topic(t) for t in response.topics}
-            self._forget_recreated(topics)
+            self._forget_deleted_topic_leaders(topics)
             self.topics = topics
         for topic in response.topics:
             cached_topic = self.topics.get(topic.name)
@@ -153,7 +153,7 @@ class ClusterImage:
     def leader(self, topic: str, partition: int) -> Leader:
         return self._leaders.get((topic, partition), _NO_LEADER)
 
-    def has_grown(self, topic: str, partitions: int) -> bool:
+    def has_new_partitions(self, topic: str, partitions: int) -> bool:
         """Return whether a node has reported more partitions for `topic` than the cached metadata has."""
         cached_topic = self.topics.get(topic)
         return cached_topic is not None and len(cached_topic.partitions) < partitions
@@ -167,7 +167,7 @@ class ClusterImage:
         cached_topic = self.topics.get(topic)
         return cached_topic is not None and partition < len(cached_topic.partitions)
 
-    def _forget_recreated(self, topics: dict[str, TopicDescription]) -> None:
+    def _forget_deleted_topic_leaders(self, topics: dict[str, TopicDescription]) -> None:
         """Forget the cached leaders of deleted topics. A recreated topic restarts its leader epochs, so they must not
         be compared with the old ones.
         """
@@ -185,22 +185,22 @@ class MetadataCache:
         self.image = ClusterImage()
         self.clock = ClusterClock()
         self._pool = pool
-        self._bootstrap = tuple(bootstrap)
+        self._bootstrap_addresses = tuple(bootstrap)
         self.watchers: set[Callable[[], None]] = set()
         """The callbacks to run, in no particular order, after the cached topics have changed."""
-        self._refreshed = SingleFlight("raftmq-metadata", self._refresh)
+        self._shared_refresh = SingleFlight("raftmq-metadata", self._refresh)
         self._refreshed_at = 0.0
         """When `refresh_soon` last started a refresh, by the event loop's clock."""
-        self._turn = 0
+        self._round_robin_index = 0
 
     def channels(self, turn: int | None = None) -> list[NodeChannel]:
         """Return channels to all known nodes in rotating order, with those that have just failed last."""
         nodes = [self._pool.channel_for_advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]
         if nodes:
             if turn is None:
-                turn = self._turn = (self._turn + 1) % len(nodes)
+                turn = self._round_robin_index = (self._round_robin_index + 1) % len(nodes)
             nodes = nodes[turn % len(nodes) :] + nodes[: turn % len(nodes)]
-        nodes += [self._pool.channel_at(address) for address in self._bootstrap]
+        nodes += [self._pool.channel_at(address) for address in self._bootstrap_addresses]
         return sorted(dict.fromkeys(nodes), key=lambda channel: channel.is_avoided)
 
     def node(self, node_id: int) -> NodeChannel:
@@ -221,7 +221,7 @@ class MetadataCache:
         continues, and a later caller may still get its result.
         """
         self._pool.check()
-        await self._refreshed.result(timeout_ms)
+        await self._shared_refresh.result(timeout_ms)
 
     def refresh_soon(self) -> None:
         """Refresh the metadata in the background, at most once per `REFRESH_EVERY_S`. A refresh may have to be
@@ -230,7 +230,7 @@ class MetadataCache:
         now = asyncio.get_running_loop().time()
         if now >= self._refreshed_at + REFRESH_EVERY_S:
             self._refreshed_at = now
-            self._refreshed.start()
+            self._shared_refresh.start()
 
     async def topic(self, name: str, partitions: Sequence[int] | None = None) -> TopicDescription:
         """Return the description of a topic. The cache is refreshed first if it lacks one of `partitions`.
@@ -265,7 +265,7 @@ class MetadataCache:
         return True
 
     async def close(self) -> None:
-        await self._refreshed.close()
+        await self._shared_refresh.close()
 
     async def _refresh(self) -> None:
         errors: list[RaftmqError] = [Unavailable("no node is known", outcome=Outcome.NOT_APPLIED)]
@@ -385,7 +385,7 @@ class Router:
         # A node that does not know the producer may lead another topic of the same name, or may no longer be the
         # leader.
         is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
-        if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
+        if error.refresh_metadata or grpc_status.is_transport_error(error) or is_doubtful:
             await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
 
     def learn(self, topic: str, partition: int, header: types_pb2.ResponseHeader) -> None:
@@ -394,10 +394,10 @@ class Router:
         image.check_cluster(header.cluster_id)
         if header.leader_node_id:
             image.note_leader(topic, partition, header.leader_node_id, header.leader_epoch)
-        if image.has_grown(topic, header.topic_partitions):
+        if image.has_new_partitions(topic, header.topic_partitions):
             self.metadata.refresh_soon()
 
-    async def to_any(
+    async def send_to_any_node(
         self,
         method: Method[Request, Reply],
         request: Request,
@@ -453,7 +453,7 @@ class Router:
         with contextlib.suppress(RaftmqError, TimeoutError):
             await self.metadata.refresh(None if timeout_ms is None else max(0, timeout_ms))
 
-    async def confirm_topic(self, topic: str, timeout_ms: int) -> None:
+    async def refresh_if_topic_changed(self, topic: str, timeout_ms: int) -> None:
         """Refresh the metadata if a topic's id or partition count has changed, and ignore any failure.
 
         Asking for one topic is much cheaper than a refresh, which fetches all.
@@ -462,11 +462,13 @@ class Router:
         request = broker_pb2.GetMetadataRequest(topics=[topic])
         with contextlib.suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
-                response = await self.to_any(
+                response = await self.send_to_any_node(
                     rpc_methods.GET_METADATA, request, timeout_ms=timeout_ms, judge=lambda error: error.retriable
                 )
                 for described in response.topics:
-                    if described.topic_id != image.topic_id(topic) or image.has_grown(topic, len(described.partitions)):
+                    if described.topic_id != image.topic_id(topic) or image.has_new_partitions(
+                        topic, len(described.partitions)
+                    ):
                         await self.metadata.refresh()
 
     def _channel_in_rack(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
@@ -507,15 +509,15 @@ class Router:
 DEFAULT_TIMEOUT_MS = 15_000
 
 
-class ClientPart:
+class AdminApiBase:
     """The base class of administration APIs such as ``client.admin``, whose requests any node can handle."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
 
     async def _read(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
-        return await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
+        return await self._router.send_to_any_node(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
 
     async def _write(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
         """Send a request that changes the cluster, and retry it only if it certainly was not applied."""
-        return await self._router.to_any(method, request, timeout_ms=timeout_ms, judge=may_retry_write)
+        return await self._router.send_to_any_node(method, request, timeout_ms=timeout_ms, judge=may_retry_write)

@@ -24,18 +24,18 @@ class StreamStatus:
 
     def __init__(self, call: grpc.aio.StreamStreamCall[Any, Any]) -> None:
         self._call = call
-        self._real: grpc.aio.AioRpcError | None = None
+        self._node_error: grpc.aio.AioRpcError | None = None
         call.add_done_callback(lambda _: self._poll_status())  # it runs before the first status can be overwritten
 
-    async def real_error(self, error: grpc.aio.AioRpcError) -> grpc.aio.AioRpcError:
+    async def underlying_error(self, error: grpc.aio.AioRpcError) -> grpc.aio.AioRpcError:
         """Return the node's error if `error`, which a read has raised, only stands for a failed write."""
         if not _is_write_failure(error):
             return error
         for pause_s in PAUSES_S:
-            if self._real is None:
+            if self._node_error is None:
                 await asyncio.sleep(pause_s)
                 self._poll_status()
-        return self._real or error
+        return self._node_error or error
 
     def _poll_status(self) -> None:
         call = self._call
@@ -44,7 +44,7 @@ class StreamStatus:
                 code, grpc.aio.Metadata(), _result_now(call.trailing_metadata()), _result_now(call.details()), None
             )
             if not _is_write_failure(error):
-                self._real = error
+                self._node_error = error
 
 
 def _is_write_failure(error: grpc.aio.AioRpcError) -> bool:

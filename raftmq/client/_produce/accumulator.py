@@ -13,7 +13,7 @@ from itertools import repeat
 from typing import Any, NamedTuple
 
 from raftmq.client.types import Acks, BatchReceipt, Compression, RecordReceipt, make_rows
-from raftmq.core.records.batch import COUNT_MAX, FLAG_TRANSACTIONAL, decode_records, seal_batch
+from raftmq.core.records.batch import COUNT_MAX, FLAG_TRANSACTIONAL, build_batch, decode_records
 from raftmq.core.records.protobuf_wire import encode_records
 from raftmq.errors import InvalidArgument, MessageTooLarge, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import types_pb2
@@ -47,7 +47,7 @@ class ProducerSettings:
 _CERTAINTY = {Outcome.NOT_APPLIED: 0, Outcome.UNKNOWN: 1, Outcome.APPLIED: 2}
 
 
-class Identity(NamedTuple):
+class ProducerIdAndEpoch(NamedTuple):
     """The producer id and epoch to which a batch's sequence number belongs. A non-idempotent producer has id 0."""
 
     producer_id: int
@@ -109,8 +109,8 @@ class ProducerBatch:
         self.finished: asyncio.Future[None] = self._create_future()
         self.whole = whole
         self._records: list[bytes] = []
-        self._keys: list[bytes | None] = []
-        self._values: list[bytes] = []
+        self._plain_keys: list[bytes | None] = []
+        self._plain_values: list[bytes] = []
         """Plain records, which are encoded all at once. They follow `_records`."""
         self._first_timestamp_ms = self._last_timestamp_ms = self._priority = 0
         self._futures: list[asyncio.Future[RecordReceipt]] = []
@@ -128,7 +128,7 @@ class ProducerBatch:
         self.count += records.count
         self.size += records.size
 
-    def add_promised(
+    def add_with_future(
         self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
     ) -> asyncio.Future[RecordReceipt]:
         """Add one encoded record to the batch, and return a future for its acknowledgement.
@@ -150,8 +150,8 @@ class ProducerBatch:
 
     def add_plain(self, value: bytes, key: bytes | None, size: int) -> asyncio.Future[RecordReceipt]:
         """Add a record that has only a value and an optional key, and return a future for its acknowledgement."""
-        self._values.append(value)
-        self._keys.append(key)
+        self._plain_values.append(value)
+        self._plain_keys.append(key)
         self.count += 1
         self.size += size
         future = self._create_future()
@@ -159,10 +159,10 @@ class ProducerBatch:
         return future
 
     def _encode_plain(self) -> None:
-        if self._values:
-            self._records.append(encode_records(self._keys, self._values))
-            self._keys = []
-            self._values = []
+        if self._plain_values:
+            self._records.append(encode_records(self._plain_keys, self._plain_values))
+            self._plain_keys = []
+            self._plain_values = []
             self._last_timestamp_ms = 0
 
     def seal(self) -> None:
@@ -180,10 +180,10 @@ class ProducerBatch:
             priority=self._priority,
             flags=FLAG_TRANSACTIONAL if self._settings.in_transaction else 0,
         )
-        self.message = seal_batch(header, b"".join(self._records), self._settings.compression.value)
+        self.message = build_batch(header, b"".join(self._records), self._settings.compression.value)
         self._records = []
 
-    def assign_sequence(self, identity: Identity, sequence: int) -> None:
+    def assign_sequence(self, identity: ProducerIdAndEpoch, sequence: int) -> None:
         assert self.message is not None
         assert self.sequence is None
         self.sequence = sequence
@@ -213,8 +213,8 @@ class ProducerBatch:
         records = decode_records(self.message.header, self.message.records)
         middle = self.count // 2
         second_size = sum(record.ByteSize() for record in records[middle:])
-        first = self._part(records[:middle], self._futures[:middle], self.size - second_size)
-        second = self._part(records[middle:], self._futures[middle:], second_size)
+        first = self._build_sub_batch(records[:middle], self._futures[:middle], self.size - second_size)
+        second = self._build_sub_batch(records[middle:], self._futures[middle:], second_size)
 
         def on_half_finished(_: asyncio.Future[None]) -> None:
             if first.finished.done() and second.finished.done() and not self.finished.done():
@@ -224,7 +224,7 @@ class ProducerBatch:
         second.finished.add_done_callback(on_half_finished)
         return first, second
 
-    def _part(
+    def _build_sub_batch(
         self, records: list[types_pb2.Record], futures: list[asyncio.Future[RecordReceipt]], size: int
     ) -> ProducerBatch:
         part = ProducerBatch(self._settings, self._on_finished)
@@ -240,7 +240,7 @@ class ProducerBatch:
         part.seal()
         return part
 
-    def note(self, outcome: Outcome) -> None:
+    def note_send_outcome(self, outcome: Outcome) -> None:
         """Record whether a failed send may have appended the batch. Once it may have (UNKNOWN or APPLIED), a later
         attempt cannot reset that to NOT_APPLIED.
         """
@@ -287,13 +287,13 @@ class BufferBudget:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
-        self._line: deque[tuple[int, asyncio.Future[None]]] = deque()
-        self._waking = 0
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._woken_waiter_count = 0
         """The number of callers that were granted buffer space and have not resumed yet. No other caller may overtake
         them, or records would be reordered.
         """
         # Invariant: used <= limit, and either the first waiting caller does not fit, or a caller is resuming and will
-        # call `_admit` again.
+        # call `_admit_waiters` again.
 
     def try_take(self, size: int) -> bool:
         """Reserve `size` bytes if they are free and no caller is waiting. Raises MessageTooLarge if `size` exceeds the
@@ -304,7 +304,7 @@ class BufferBudget:
                 f"{size} bytes exceed the producer's buffer size of {self.limit} bytes: increase buffer_bytes",
                 field="buffer_bytes",
             )
-        if self._line or self._waking or self.used + size > self.limit:
+        if self._waiters or self._woken_waiter_count or self.used + size > self.limit:
             return False
         self.used += size
         return True
@@ -317,40 +317,40 @@ class BufferBudget:
         if self.try_take(size):
             return
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._line.append((size, turn))
+        self._waiters.append((size, turn))
         try:
             await turn
         except asyncio.CancelledError:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self._waking -= 1
+                self._woken_waiter_count -= 1
                 self.release(size)  # The bytes were granted at the moment of the cancellation.
             else:
-                self._line = deque(waiter for waiter in self._line if waiter[1] is not turn)
-                self._admit()
+                self._waiters = deque(waiter for waiter in self._waiters if waiter[1] is not turn)
+                self._admit_waiters()
             raise
-        self._waking -= 1
-        self._admit()
+        self._woken_waiter_count -= 1
+        self._admit_waiters()
 
     def release(self, size: int) -> None:
         self.used -= size
         assert self.used >= 0
-        self._admit()
+        self._admit_waiters()
 
     def close(self) -> None:
         """Fail all callers that are waiting for buffer space with Unavailable."""
-        line = self._line
-        self._line = deque()
+        line = self._waiters
+        self._waiters = deque()
         for _, turn in line:
             if not turn.done():
                 turn.set_exception(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
 
-    def _admit(self) -> None:
-        while self._line:
-            size, turn = self._line[0]
+    def _admit_waiters(self) -> None:
+        while self._waiters:
+            size, turn = self._waiters[0]
             if not turn.done():
                 if self.used + size > self.limit:
                     return
                 self.used += size
-                self._waking += 1
+                self._woken_waiter_count += 1
                 turn.set_result(None)
-            self._line.popleft()
+            self._waiters.popleft()

@@ -31,9 +31,9 @@ class Deliveries:
         self._thread = thread
         self._callback_tasks: set[asyncio.Task[None]] = set()
         """Asynchronous callbacks that have not ended yet."""
-        self._lost: list[RaftmqError] = []
+        self._unlogged_errors: list[RaftmqError] = []
         """Errors that are not logged yet."""
-        self._logging: asyncio.TimerHandle | None = None
+        self._log_timer: asyncio.TimerHandle | None = None
 
     def tell(
         self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
@@ -46,17 +46,17 @@ class Deliveries:
             if callback is not None:
                 result = callback(end)
             elif isinstance(end, RaftmqError):
-                self._log_soon(end)
+                self._schedule_error_log(end)
         except BaseException as error:  # noqa: BLE001  it must not stop other records
             self._on_callback_error(error)
         if inspect.isawaitable(result):
-            task = asyncio.create_task(self._await(result, is_told), name="raftmq-on-delivery")
+            task = asyncio.create_task(self._await_callback(result, is_told), name="raftmq-on-delivery")
             self._callback_tasks.add(task)
             task.add_done_callback(self._callback_tasks.discard)
         else:
             is_told()
 
-    async def _await(self, result: Awaitable[object], is_told: Callable[[], None]) -> None:
+    async def _await_callback(self, result: Awaitable[object], is_told: Callable[[], None]) -> None:
         try:
             await result
         except BaseException as error:  # noqa: BLE001
@@ -71,15 +71,15 @@ class Deliveries:
             context = {"message": "a delivery callback failed", "exception": error}
             asyncio.get_running_loop().call_exception_handler(context)
 
-    def _log_soon(self, error: RaftmqError) -> None:
-        self._lost.append(error)
-        if self._logging is None:
-            self._logging = asyncio.get_running_loop().call_later(LOG_EVERY_S, self._log)
+    def _schedule_error_log(self, error: RaftmqError) -> None:
+        self._unlogged_errors.append(error)
+        if self._log_timer is None:
+            self._log_timer = asyncio.get_running_loop().call_later(LOG_EVERY_S, self._log)
 
     def _log(self) -> None:
-        lost = self._lost
-        self._lost = []
-        self._logging = None
+        lost = self._unlogged_errors
+        self._unlogged_errors = []
+        self._log_timer = None
         _log.error(
             "%d posted records were not delivered to topic %s, the first of them because of: %s (%s, outcome %s). "
             "`on_delivery` receives each error",
@@ -94,6 +94,6 @@ class Deliveries:
         """Wait until all asynchronous delivery callbacks have finished and all errors are logged."""
         if self._callback_tasks:
             await asyncio.wait(self._callback_tasks)
-        if self._logging is not None:
-            self._logging.cancel()
+        if self._log_timer is not None:
+            self._log_timer.cancel()
             self._log()

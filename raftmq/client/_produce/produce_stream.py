@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import grpc.aio
 
-from raftmq.client._net.event_loop import is_cancelled
+from raftmq.client._net.event_loop import is_current_task_cancelling
 from raftmq.client._net.protobuf_conversion import set_duration
 from raftmq.client._net.stream_status import StreamStatus
 from raftmq.common import grpc_status
@@ -67,7 +67,7 @@ class ProduceStream:
 
     def __init__(self, open_call: Callable[[], Call], translate: Callable[[grpc.aio.AioRpcError], RaftmqError]) -> None:
         self._open_call = open_call
-        self._translate = translate
+        self._translate_rpc_error = translate
         self._session: _Session | None = None
 
     @property
@@ -81,12 +81,12 @@ class ProduceStream:
         """Send `request`, and return its response. Requests for one partition are sent in call order.
 
         The node gets nine tenths of `timeout_ms`, and `more_ms` is added for the transfer. Raises RaftmqError, for
-        which `grpc_status.is_bare` is true if it comes from the transport.
+        which `grpc_status.is_transport_error` is true if it comes from the transport.
         """
         if self._session is None or self._session.is_over:
-            self._session = _Session(self._open_call, self._translate)
+            self._session = _Session(self._open_call, self._translate_rpc_error)
         result: asyncio.Future[broker_pb2.ProduceResponse | RaftmqError] = asyncio.Future()
-        abandon = self._session.submit(request, timeout_ms, more_ms, partial(_complete, result))
+        abandon = self._session.submit(request, timeout_ms, more_ms, partial(_set_result_if_pending, result))
         try:
             response = await result
         finally:
@@ -111,7 +111,7 @@ class ProduceStream:
             await session.close()
 
 
-def _complete(future: asyncio.Future[T], result: T) -> None:
+def _set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
     if not future.done():  # its caller may have been cancelled
         future.set_result(result)
 
@@ -133,12 +133,12 @@ class _PendingRequest:
         self.sent_s = -math.inf
 
 
-class _Window:
+class _InFlightWindow:
     """Counts the requests and bytes in flight on a stream, in total and per partition."""
 
     def __init__(self) -> None:
         self._count = self._bytes = 0
-        self._parts: dict[Partition, tuple[int, int]] = {}
+        self._usage_by_partition: dict[Partition, tuple[int, int]] = {}
 
     def fits(self, waiting: _PendingRequest) -> bool:
         """Return whether the request can be sent now without exceeding the in-flight limits.
@@ -152,21 +152,21 @@ class _Window:
         free_bytes = WINDOW_BYTES - self._bytes - waiting.size
         if free < 0 or free_bytes < 0:
             return False
-        count, size = self._parts.get(waiting.partition, (0, 0))
+        count, size = self._usage_by_partition.get(waiting.partition, (0, 0))
         return not count or (count + 1 <= free and size + waiting.size <= free_bytes)
 
     def add(self, waiting: _PendingRequest) -> None:
         """Count a request that is sent."""
-        count, size = self._parts.get(waiting.partition, (0, 0))
-        self._parts[waiting.partition] = count + 1, size + waiting.size
+        count, size = self._usage_by_partition.get(waiting.partition, (0, 0))
+        self._usage_by_partition[waiting.partition] = count + 1, size + waiting.size
         self._count += 1
         self._bytes += waiting.size
 
     def remove(self, waiting: _PendingRequest) -> None:
         """Stop counting a request that was sent and has ended."""
-        count, size = self._parts.pop(waiting.partition)
+        count, size = self._usage_by_partition.pop(waiting.partition)
         if count > 1:
-            self._parts[waiting.partition] = count - 1, size - waiting.size
+            self._usage_by_partition[waiting.partition] = count - 1, size - waiting.size
         self._count -= 1
         self._bytes -= waiting.size
 
@@ -179,28 +179,28 @@ class _Pacer:
     """
 
     def __init__(self) -> None:
-        self._unread: deque[float] = deque(maxlen=WINDOW)
+        self._unanswered_send_times: deque[float] = deque(maxlen=WINDOW)
         """When the messages were sent that follow the newest one with a result."""
         self._send_by_s = math.inf
-        self._new_bytes = 0
+        self._queued_bytes = 0
 
     def note_queued(self, size: int, send_by_s: float) -> None:
-        self._new_bytes += size
-        self._send_by_s = min(self._send_by_s, send_by_s) if self._new_bytes < JOINED_BYTES else -math.inf
+        self._queued_bytes += size
+        self._send_by_s = min(self._send_by_s, send_by_s) if self._queued_bytes < JOINED_BYTES else -math.inf
 
     def note_sent(self, now_s: float, *, is_full: bool) -> None:
         """Count a message. If it was full, the requests that it has left behind follow at once."""
-        self._unread.append(now_s)
+        self._unanswered_send_times.append(now_s)
         self._send_by_s = -math.inf if is_full else math.inf
-        self._new_bytes = 0
+        self._queued_bytes = 0
 
     def note_answered(self, sent_s: float) -> None:
-        while self._unread and self._unread[0] <= sent_s:
-            self._unread.popleft()
+        while self._unanswered_send_times and self._unanswered_send_times[0] <= sent_s:
+            self._unanswered_send_times.popleft()
 
     def wait_s(self, now_s: float) -> float:
         """Return how long to collect requests for the next message."""
-        unread = self._unread
+        unread = self._unanswered_send_times
         if len(unread) < BEHIND_MESSAGES or (behind_s := unread[-1] - unread[0]) < BEHIND_S:
             return 0.0
         due_s = unread[-1] + min(behind_s / BEHIND_MESSAGES, COLLECT_MAX_S)
@@ -214,24 +214,24 @@ class _Session:
         self.is_over = False
         self.waiting: dict[int, _PendingRequest] = {}
         """The requests that await a result, keyed by correlation id."""
-        self._translate = translate
-        self._numbers = count(1)
+        self._translate_rpc_error = translate
+        self._correlation_ids = count(1)
         self._queues: dict[Partition, deque[_PendingRequest]] = {}
         """The unsent requests by partition. No queue is empty, and the first partition is served next."""
-        self._window = _Window()
+        self._window = _InFlightWindow()
         self._pacer = _Pacer()
-        self._may_join = False
+        self._may_coalesce_requests = False
         self._can_write = Wakeup()
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._deadline_timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         """When the timer fires. All requests share it, and it is never later than the earliest of their deadlines."""
-        self._why: RaftmqError = Unavailable("the stream was closed")
+        self._end_reason: RaftmqError = Unavailable("the stream was closed")
         self._task = asyncio.create_task(self._run(open_call), name="raftmq-produce-stream")
         self._task.add_done_callback(self._on_stream_ended)
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, more_ms: int, done: Done) -> Abandon:
-        number = next(self._numbers)
+        number = next(self._correlation_ids)
         set_duration(request.timeout, timeout_ms * 9 // 10 or 1)
         message = broker_pb2.ProduceStreamRequest(correlation_id=number, produce=request, join_results=True)
         now_s = self._loop.time()
@@ -243,7 +243,7 @@ class _Session:
         self._can_write.wake()
         if deadline < self._timer_at:
             self._set_timer(deadline)
-        return partial(self._abandon, number)
+        return partial(self._abandon_request, number)
 
     def _finish(self, number: int, result: broker_pb2.ProduceResponse | RaftmqError) -> None:
         """Pass `result` to a request, unless it has ended already."""
@@ -253,12 +253,12 @@ class _Session:
         if waiting.is_sent:
             self._window.remove(waiting)
         else:
-            self._forget(waiting)
+            self._remove_unsent(waiting)
         if self._queues:
             self._can_write.wake()
         waiting.done(result)
 
-    def _fail(self, number: int, error: RaftmqError) -> None:
+    def _fail_request(self, number: int, error: RaftmqError) -> None:
         """Fail a request with `error`. The outcome is UNKNOWN if it was sent, and NOT_APPLIED otherwise.
 
         If a node ends the stream because the client's session has ended, it has answered everything that it read, so
@@ -268,26 +268,30 @@ class _Session:
             outcome = Outcome.UNKNOWN if waiting.is_sent else Outcome.NOT_APPLIED
             self._finish(number, with_outcome(error, error.outcome if isinstance(error, Unauthenticated) else outcome))
 
-    def _abandon(self, number: int) -> None:
+    def _abandon_request(self, number: int) -> None:
         if number in self.waiting:
-            self._fail(number, Unavailable("the request was cancelled"))
+            self._fail_request(number, Unavailable("the request was cancelled"))
 
     def _set_timer(self, deadline: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
         self._timer_at = deadline
-        self._timer = None if deadline == math.inf else self._loop.call_at(deadline, self._expire)
+        self._deadline_timer = (
+            None if deadline == math.inf else self._loop.call_at(deadline, self._expire_overdue_requests)
+        )
 
-    def _expire(self) -> None:
+    def _expire_overdue_requests(self) -> None:
         now = max(self._loop.time(), self._timer_at)
         for number, waiting in list(self.waiting.items()):
             if waiting.deadline <= now:
                 # A request that was never sent does not show that the node is slow, so the node need not be avoided.
                 message = "timed out waiting for a result"
-                self._fail(number, grpc_status.timeout_error(message) if waiting.is_sent else DeadlineExceeded(message))
+                self._fail_request(
+                    number, grpc_status.timeout_error(message) if waiting.is_sent else DeadlineExceeded(message)
+                )
         self._set_timer(min((waiting.deadline for waiting in self.waiting.values()), default=math.inf))
 
-    def _forget(self, waiting: _PendingRequest) -> None:
+    def _remove_unsent(self, waiting: _PendingRequest) -> None:
         queue = self._queues[waiting.partition]
         queue.remove(waiting)
         if not queue:
@@ -300,10 +304,10 @@ class _Session:
     async def _run(self, open_call: Callable[[], Call]) -> None:
         call = open_call()
         status = StreamStatus(call)
-        writer = asyncio.create_task(self._write(call), name="raftmq-produce-stream-writer")
+        writer = asyncio.create_task(self._write_requests(call), name="raftmq-produce-stream-writer")
         writer.add_done_callback(lambda _: call.cancel())  # without a writer the stream is of no use
         try:
-            self._why = await self._read(call, status)
+            self._end_reason = await self._read(call, status)
         finally:
             writer.cancel()
             await asyncio.wait({writer})
@@ -314,48 +318,52 @@ class _Session:
         self.is_over = True
         self._set_timer(math.inf)
         for number in list(self.waiting):
-            self._fail(number, self._why)
+            self._fail_request(number, self._end_reason)
 
     async def _read(self, call: Call, status: StreamStatus) -> RaftmqError:
         """Pass results to the waiting requests until the stream ends. Returns the reason of its end."""
         try:
             async for message in call:
-                self._may_join = self._may_join or message.accepts_more
-                self._settle(message)
+                self._may_coalesce_requests = self._may_coalesce_requests or message.accepts_more
+                self._dispatch_result(message)
                 for result in message.more:
-                    self._settle(result)
+                    self._dispatch_result(result)
         except grpc.aio.AioRpcError as rpc_error:
-            return self._translate(await status.real_error(rpc_error))
+            return self._translate_rpc_error(await status.underlying_error(rpc_error))
         except asyncio.CancelledError:
-            if is_cancelled():
+            if is_current_task_cancelling():
                 raise
             return Unavailable("the stream was interrupted", metadata={"grpc_code": "CANCELLED"})
         return grpc_status.stream_closed_error()
 
-    def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
+    def _dispatch_result(self, result: broker_pb2.ProduceStreamResponse) -> None:
         if (waiting := self.waiting.get(result.correlation_id)) is not None:
             self._pacer.note_answered(waiting.sent_s)
         is_error = result.HasField("error")
         self._finish(result.correlation_id, grpc_status.from_message(result.error) if is_error else result.response)
 
-    async def _write(self, call: Call) -> None:
+    async def _write_requests(self, call: Call) -> None:
         while True:
-            if self._queues and self._may_join and (wait_s := self._pacer.wait_s(self._loop.time())) > TIMER_STEP_S:
+            if (
+                self._queues
+                and self._may_coalesce_requests
+                and (wait_s := self._pacer.wait_s(self._loop.time())) > TIMER_STEP_S
+            ):
                 timer = self._loop.call_later(wait_s, self._can_write.wake)
                 await self._can_write.wait()
                 timer.cancel()
             elif self._queues and (first := self._next_request()) is not None:
-                await call.write(self._message_from(first))
+                await call.write(self._build_coalesced_message(first))
             else:
                 await self._can_write.wait()
 
-    def _message_from(self, first: _PendingRequest) -> broker_pb2.ProduceStreamRequest:
+    def _build_coalesced_message(self, first: _PendingRequest) -> broker_pb2.ProduceStreamRequest:
         """Return the message of `first` with the further requests that it can hold, and count them all as sent."""
         now_s = self._loop.time()
         size = first.size
         self._mark_sent(first, now_s)
         while (
-            self._may_join
+            self._may_coalesce_requests
             and (waiting := self._next_request()) is not None
             and (size := size + waiting.size) < JOINED_BYTES
         ):

@@ -12,7 +12,13 @@ from typing import cast
 from raftmq.client._net.router import ClusterClock
 from raftmq.client._produce.accumulator import EncodedRecords
 from raftmq.client.types import Acks, Headers, NewRecord
-from raftmq.core.records.batch import PRIORITY_MAX, TIMESTAMP_MAX_MS, check_records, check_schedule, plain_records
+from raftmq.core.records.batch import (
+    PRIORITY_MAX,
+    TIMESTAMP_MAX_MS,
+    check_delivery_and_expiry,
+    check_records,
+    plain_records,
+)
 from raftmq.core.records.protobuf_wire import encode_headers, encode_record, encode_records, encode_with_headers
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
@@ -22,14 +28,14 @@ RECORD_BYTES = 16
 """The memory overhead that is counted for each record, in addition to its encoded size."""
 
 
-def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
+def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
     """Convert a record to its protobuf message. Raises InvalidArgument."""
     try:
         message = types_pb2.Record(key=record.key, value=record.value, timestamp_ms=record.timestamp_ms or 0)
         for name, content in record.headers:
             message.headers.add(name=name, value=content)
         deliver_at_ms = delivery_time(record.deliver_at_ms, record.deliver_after_ms, clock)
-        schedule(message, deliver_at_ms, record.expires_at_ms, record.priority)
+        set_queue_options(message, deliver_at_ms, record.expires_at_ms, record.priority)
     except (AttributeError, TypeError, ValueError):
         check_types(record)
         raise
@@ -45,9 +51,9 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
                 f"must be between 0 and {TIMESTAMP_MAX_MS}, not {record.timestamp_ms}", field="timestamp_ms"
             )
         if record[4:] != (0, 0, 0, 0):
-            data = plain_records([to_record(record, clock)]).payload
+            data = plain_records([record_to_proto(record, clock)]).payload
         elif record.headers:
-            headers = encode_headers(record.headers) or _encode_unusual(record.headers)
+            headers = encode_headers(record.headers) or _encode_headers_via_protobuf(record.headers)
             data = encode_with_headers(record.key, record.value, headers, stamp)
         else:
             data = encode_record(record.key, record.value, stamp)
@@ -57,7 +63,7 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
     return EncodedRecords(data, len(data) + RECORD_BYTES, 1, stamp, stamp, record.priority)
 
 
-def _encode_unusual(headers: Headers) -> bytes:
+def _encode_headers_via_protobuf(headers: Headers) -> bytes:
     """Encode and validate, through protobuf, headers that ``encode_headers`` cannot handle. Raises InvalidArgument."""
     message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     check_records([message])
@@ -140,9 +146,9 @@ def delivery_time(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock
     return clock.time_ms() + deliver_after_ms
 
 
-def schedule(message: types_pb2.Record, deliver_at_ms: int, expires_at_ms: int, priority: int) -> None:
+def set_queue_options(message: types_pb2.Record, deliver_at_ms: int, expires_at_ms: int, priority: int) -> None:
     """Set a record's delivery time, expiry time and priority, which only queues use. Raises InvalidArgument."""
-    check_schedule(deliver_at_ms, expires_at_ms)
+    check_delivery_and_expiry(deliver_at_ms, expires_at_ms)
     for name, value, most in (
         ("deliver_at_ms", deliver_at_ms, TIMESTAMP_MAX_MS),
         ("expires_at_ms", expires_at_ms, TIMESTAMP_MAX_MS),

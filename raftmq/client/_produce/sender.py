@@ -39,7 +39,13 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import CallSize
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
-from raftmq.client._produce.accumulator import SPAN_MAX_MS, BufferBudget, Identity, ProducerBatch, ProducerSettings
+from raftmq.client._produce.accumulator import (
+    SPAN_MAX_MS,
+    BufferBudget,
+    ProducerBatch,
+    ProducerIdAndEpoch,
+    ProducerSettings,
+)
 from raftmq.client._produce.produce_stream import Abandon
 from raftmq.client.retry import leader_epoch, may_retry_read, most_informative_error, timeout_error
 from raftmq.client.types import BatchReceipt, RecordReceipt
@@ -64,10 +70,10 @@ from raftmq.errors import (
 from raftmq.v1 import broker_pb2, types_pb2
 
 
-class Identities(Protocol):
+class ProducerIdSource(Protocol):
     """Supplies a producer's senders with the producer id and epoch to which their sequence numbers belong."""
 
-    async def next_identity(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+    async def next_identity(self, stale: ProducerIdAndEpoch | None, *, timeout_ms: int) -> ProducerIdAndEpoch:
         """Return a producer id and epoch to replace `stale`, which this sender has used so far."""
 
     def transaction(self) -> types_pb2.Transaction | None:
@@ -86,21 +92,21 @@ class ProducerIdManager:
     def __init__(self, router: Router, settings: ProducerSettings) -> None:
         self._router = router
         self._settings = settings
-        self._newest: Identity | None = None
-        self._next = SingleFlight("raftmq-producer-id", self._request_identity)
+        self._current_identity: ProducerIdAndEpoch | None = None
+        self._shared_identity_request = SingleFlight("raftmq-producer-id", self._request_identity)
         self._failure: RaftmqError | None = None
         """The error of the last request for a producer id, or None if it succeeded."""
 
-    async def next_identity(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+    async def next_identity(self, stale: ProducerIdAndEpoch | None, *, timeout_ms: int) -> ProducerIdAndEpoch:
         """Return the current producer id and epoch. If they equal `stale`, first request a new epoch from the cluster.
 
         All partitions wait for the same request, each for its own `timeout_ms`, and then get the error of the last
         attempt. An attempt whose response was lost wastes an id or an epoch, but does no other harm.
         """
-        if self._newest is not None and self._newest != stale:
-            return self._newest
+        if self._current_identity is not None and self._current_identity != stale:
+            return self._current_identity
         try:
-            return await self._next.result(timeout_ms)
+            return await self._shared_identity_request.result(timeout_ms)
         except TimeoutError:
             silence = DeadlineExceeded("no node has assigned a producer id", outcome=Outcome.NOT_APPLIED)
             raise self._failure or silence from None
@@ -109,28 +115,30 @@ class ProducerIdManager:
         return None
 
     async def close(self) -> None:
-        await self._next.close()
+        await self._shared_identity_request.close()
 
-    async def _request_identity(self) -> Identity:
+    async def _request_identity(self) -> ProducerIdAndEpoch:
         # No record waits longer than this. Partitions that began to wait later request an identity again.
         timeout_ms = self._settings.delivery_timeout_ms
-        self._newest = await self._router.policy.call(self._attempt, may_retry_read, timeout_ms=timeout_ms)
-        return self._newest
+        self._current_identity = await self._router.policy.call(
+            self._send_init_producer, may_retry_read, timeout_ms=timeout_ms
+        )
+        return self._current_identity
 
-    async def _attempt(self) -> Identity:
+    async def _send_init_producer(self) -> ProducerIdAndEpoch:
         request = broker_pb2.InitProducerRequest()
-        if self._newest is not None:
-            request.producer_id, request.producer_epoch = self._newest
+        if self._current_identity is not None:
+            request.producer_id, request.producer_epoch = self._current_identity
         attempt_ms = self._settings.request_timeout_ms
         try:
-            response = await self._router.to_any(
+            response = await self._router.send_to_any_node(
                 rpc_methods.INIT_PRODUCER, request, timeout_ms=attempt_ms, judge=lambda _: False
             )
         except RaftmqError as error:
             self._failure = error
             raise
         self._failure = None
-        return Identity(response.producer_id, response.producer_epoch)
+        return ProducerIdAndEpoch(response.producer_id, response.producer_epoch)
 
 
 LOAD_BYTES = 8 * 1024
@@ -138,7 +146,7 @@ LOAD_BYTES = 8 * 1024
 SLOW_S = 2.0
 """An acknowledgement that takes longer than this many seconds counts as slow."""
 HOPELESS_SHARE = 0.1
-"""The largest part of its delivery timeout by which a batch can fail early; see ``_fail_hopeless``."""
+"""The largest part of its delivery timeout by which a batch can fail early; see ``_fail_nearly_expired_batches``."""
 
 
 class PartitionSender:
@@ -150,7 +158,7 @@ class PartitionSender:
         partition: int,
         router: Router,
         settings: ProducerSettings,
-        identities: Identities,
+        identities: ProducerIdSource,
         *,
         on_sealed: Callable[[int], None],
         on_finished: Callable[[ProducerBatch], None],
@@ -162,37 +170,37 @@ class PartitionSender:
         self._acks = settings.acks.value
         self.max_batch_bytes = settings.max_batch_bytes
         """Size at which a batch is full; may change at any time."""
-        self._identities = identities
+        self._producer_id_source = identities
         self._on_sealed = on_sealed
         self._on_finished = on_finished
 
         self._open: ProducerBatch | None = None
-        self._sealed: deque[ProducerBatch] = deque()
-        self._window: list[ProducerBatch] = []
-        # Invariant: in _window, followed by _sealed, numbered batches come before all others, in order.
-        self._flights: set[asyncio.Task[None]] = set()
-        self._submitted: dict[ProducerBatch, Abandon] = {}
+        self._sealed_batches: deque[ProducerBatch] = deque()
+        self._in_flight_batches: list[ProducerBatch] = []
+        # Invariant: in _in_flight_batches, followed by _sealed_batches, numbered batches come first, and in order.
+        self._send_tasks: set[asyncio.Task[None]] = set()
+        self._directly_sent_batches: dict[ProducerBatch, Abandon] = {}
         """The batches that are in flight without a task."""
         self._pipelines_on_stream = settings.idempotent if settings.stream is None else settings.stream
-        self._in_flight = settings.max_in_flight
+        self._in_flight_limit = settings.max_in_flight
         """The current limit on batches in flight. It drops below ``max_in_flight`` while acknowledgements are slow."""
-        self._is_streaming = False
-        self._refused = False
+        self._is_pipelining = False
+        self._must_stop_pipelining = False
         """Whether the stream phase must end, so that no more batches may be launched."""
         self._is_sealing = False
         """Whether the open batch is about to be closed and sent. Other batches must not overtake it."""
-        self._linger: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
         self._span: asyncio.TimerHandle | None = None
         """Seals the open batch if it waits behind others for long."""
         self._loop = asyncio.get_running_loop()
-        self._fatal: RaftmqError | None = None
+        self._fatal_error: RaftmqError | None = None
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-        self._identity: Identity | None = None if settings.idempotent else Identity(0, 0)
-        self._outgrown: Identity | None = None
+        self._identity: ProducerIdAndEpoch | None = None if settings.idempotent else ProducerIdAndEpoch(0, 0)
+        self._stale_identity: ProducerIdAndEpoch | None = None
         self._next_sequence = 0
-        self._acked_epoch = 0
+        self._acked_leader_epoch = 0
         self._topic_id: int | None = None
         # Invariant: the three fields above belong to the current producer id and epoch.
 
@@ -211,11 +219,11 @@ class PartitionSender:
             self.raise_if_dead()
             self.seal()
             batch = self._open = self.new_batch()
-            if self._sealed or self._window:
+            if self._sealed_batches or self._in_flight_batches:
                 span_ms = min(SPAN_MAX_MS, self._settings.delivery_timeout_ms / 10)
                 self._span = self._loop.call_later(span_ms / 1000, self.seal)
-            self._advance()
-        future = batch.add_promised(data, size, timestamp_ms, priority)
+            self._send_ready_batches()
+        future = batch.add_with_future(data, size, timestamp_ms, priority)
         if batch.count >= self._settings.max_batch_records:
             self.seal()
         return future
@@ -254,17 +262,17 @@ class PartitionSender:
             self._queue(batch)
 
     def _queue(self, batch: ProducerBatch) -> None:
-        self._sealed.append(batch)
-        self._advance()
+        self._sealed_batches.append(batch)
+        self._send_ready_batches()
         self._on_sealed(self._partition)
 
     def raise_if_dead(self) -> None:
-        if self._fatal is not None:
-            raise self._fatal
+        if self._fatal_error is not None:
+            raise self._fatal_error
 
     def unfinished_batches(self) -> list[ProducerBatch]:
         """Return all batches that are neither acknowledged nor failed yet."""
-        return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
+        return [*self._in_flight_batches, *self._sealed_batches, *([self._open] if self._open is not None else [])]
 
     # -- life
 
@@ -276,21 +284,21 @@ class PartitionSender:
         """Stop sending, and fail all unacknowledged batches. Each error says whether its batch may have been
         appended.
         """
-        if tasks := self._cancel():
+        if tasks := self._cancel_sending():
             await asyncio.wait(tasks)
         self._fail_permanently(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
 
     def fail(self, error: RaftmqError) -> None:
         """Fail all batches, and every later `append`, with `error`. The caller must still call `stop`."""
-        self._cancel()
+        self._cancel_sending()
         self._fail_permanently(error)
 
-    def _cancel(self) -> list[asyncio.Task[None]]:
-        self._is_streaming = False
+    def _cancel_sending(self) -> list[asyncio.Task[None]]:
+        self._is_pipelining = False
         self._stop_timers()
-        for abandon in list(self._submitted.values()):
+        for abandon in list(self._directly_sent_batches.values()):
             abandon()
-        tasks = [task for task in (self._task, *self._flights) if task is not None]
+        tasks = [task for task in (self._task, *self._send_tasks) if task is not None]
         for task in tasks:
             task.cancel()
         return tasks
@@ -298,15 +306,15 @@ class PartitionSender:
     def start_over(self) -> None:
         """Restart the sequence numbers at 0 under a new producer id or epoch. All batches must have finished."""
         assert not self.unfinished_batches()
-        self._outgrown = self._identity
+        self._stale_identity = self._identity
         self._identity = None
-        self._refused = True  # the first batch is sent alone
+        self._must_stop_pipelining = True  # the first batch is sent alone
 
     async def _run(self) -> None:
         while True:
-            if self._open is None and not self._sealed:
+            if self._open is None and not self._sealed_batches:
                 await self._wait()
-            elif await self._probe():
+            elif await self._send_oldest_batch_alone():
                 await self._pipeline_batches()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
@@ -316,21 +324,21 @@ class PartitionSender:
     def _fail_after_crash(self, error: BaseException) -> None:
         """Fail the batches after a bug in the sender, so that no caller waits forever."""
         for batch in self.unfinished_batches():
-            batch.note(Outcome.UNKNOWN if batch.attempts else Outcome.NOT_APPLIED)
+            batch.note_send_outcome(Outcome.UNKNOWN if batch.attempts else Outcome.NOT_APPLIED)
         self._fail_permanently(InternalError(f"the producer failed: {error!r}"))
         self._loop.call_exception_handler({"message": "raftmq producer failed", "exception": error})
 
     # -- probe
 
-    async def _probe(self) -> bool:
+    async def _send_oldest_batch_alone(self) -> bool:
         """Send only the oldest queued batch, retrying until it is accepted or fails permanently. Return True if
         accepted.
         """
-        assert not self._window
-        if not self._sealed:
+        assert not self._in_flight_batches
+        if not self._sealed_batches:
             self.seal()
         # The batch stays in the queue: if the sender is stopped meanwhile, the batch fails with the others.
-        batch = self._sealed[0]
+        batch = self._sealed_batches[0]
         if isinstance(batch.last_error, OverflowDropped):
             # The topic's overflow policy dropped the batch while it was in flight. A retry would bypass that policy.
             self._fail_oldest_batch(batch, batch.last_error)
@@ -341,14 +349,16 @@ class PartitionSender:
             await self._send(batch, on_stream=bool(self._settings.stream))
 
         def judge(error: RaftmqError) -> bool:
-            return self._may_retry(batch, error) and not (isinstance(error, QueueFull) and self._may_divide(batch))
+            return self._may_retry(batch, error) and not (isinstance(error, QueueFull) and self._may_split(batch))
 
-        allowed_ms = self._left_ms(batch)
+        allowed_ms = self._delivery_time_left_ms(batch)
         try:
             await self._router.policy.call(attempt, judge, timeout_ms=allowed_ms)
         except RaftmqError as error:
             if isinstance(error, MessageTooLarge):
-                await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
+                await self._router.refresh_quietly(
+                    self._delivery_time_left_ms(batch)
+                )  # the topic's limit was probably lowered
             if not (isinstance(error, MessageTooLarge | QueueFull) and self._split_first_batch(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
                     error = timeout_error(batch.last_rejection, self._settings.delivery_timeout_ms)
@@ -357,15 +367,17 @@ class PartitionSender:
                     error = timeout_error(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._fail_oldest_batch(batch, error)
                 if isinstance(error, DeadlineExceeded) and batch.outcome is not Outcome.NOT_APPLIED:
-                    self._fail_hopeless(error, allowed_ms)
+                    self._fail_nearly_expired_batches(error, allowed_ms)
             return False
-        self._sealed.popleft()
+        self._sealed_batches.popleft()
         return True
 
     async def _sequence_first_batch(self, batch: ProducerBatch) -> None:
         if self._identity is None:
-            self._identity = await self._identities.next_identity(self._outgrown, timeout_ms=self._left_ms(batch))
-            self._next_sequence = self._acked_epoch = 0
+            self._identity = await self._producer_id_source.next_identity(
+                self._stale_identity, timeout_ms=self._delivery_time_left_ms(batch)
+            )
+            self._next_sequence = self._acked_leader_epoch = 0
             self._topic_id = self._router.metadata.image.topic_id(self._topic)
         self._assign_sequence(batch)
 
@@ -375,13 +387,13 @@ class PartitionSender:
             return False
         if isinstance(error, (OutOfOrderSequence, UnknownProducer)):
             # A deposed leader that does not know of its successor lacks the batches that the successor acknowledged.
-            return leader_epoch(error) < self._acked_epoch and not self._is_of_another_topic(error)
+            return leader_epoch(error) < self._acked_leader_epoch and not self._is_topic_recreated_error(error)
         if isinstance(error, (UnknownTopic, UnknownPartition)):
             # The node that answered may have stale metadata, unless the refreshed metadata says the same.
             return self._router.metadata.image.has_partition(self._topic, self._partition)
         return error.retriable
 
-    def _is_of_another_topic(self, error: RaftmqError) -> bool:
+    def _is_topic_recreated_error(self, error: RaftmqError) -> bool:
         """Return whether `error` is an UnknownProducer error that occurred because the topic was deleted and
         recreated.
         """
@@ -399,28 +411,28 @@ class PartitionSender:
             # transaction that lacks one of its records must not be committed.
             self._fail_permanently(error)
             return
-        if self._is_of_another_topic(error):
-            for b in self._sealed:
+        if self._is_topic_recreated_error(error):
+            for b in self._sealed_batches:
                 b.outcome = Outcome.NOT_APPLIED  # if it was applied, it was deleted with the old topic
         starts_over = isinstance(error, UnknownProducer) and bool(batch.sequence)
         if not starts_over or batch.outcome is not Outcome.NOT_APPLIED:
-            self._sealed.popleft()
+            self._sealed_batches.popleft()
             batch.fail(with_outcome(error, batch.outcome))
         if not self._settings.idempotent:
             return
-        doubtful = [b for b in self._sealed if b.outcome is not Outcome.NOT_APPLIED]
+        doubtful = [b for b in self._sealed_batches if b.outcome is not Outcome.NOT_APPLIED]
         if self._identity is not None and (starts_over or doubtful or batch.outcome is not Outcome.NOT_APPLIED):
-            self._outgrown = self._identity
+            self._stale_identity = self._identity
             self._identity = None
         elif batch.sequence is not None:
             self._next_sequence = batch.sequence
-        self._sealed = deque(b for b in self._sealed if b.outcome is Outcome.NOT_APPLIED)
-        for b in self._sealed:
+        self._sealed_batches = deque(b for b in self._sealed_batches if b.outcome is Outcome.NOT_APPLIED)
+        for b in self._sealed_batches:
             b.clear_sequence()
         for b in doubtful:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
-    def _fail_hopeless(self, error: DeadlineExceeded, allowed_ms: int) -> None:
+    def _fail_nearly_expired_batches(self, error: DeadlineExceeded, allowed_ms: int) -> None:
         """Fail the batches that are about to expire, if the probe that has timed out had only `allowed_ms` itself.
 
         Behind an expired batch, each probe gets only the time between two batches. If that is less than a round trip,
@@ -429,25 +441,29 @@ class PartitionSender:
         applied.
         """
         needed_ms = min(2 * self._settings.request_timeout_ms, HOPELESS_SHARE * self._settings.delivery_timeout_ms)
-        while allowed_ms < needed_ms and self._sealed and self._left_ms(self._sealed[0]) < needed_ms:
-            batch = self._sealed.popleft()
+        while (
+            allowed_ms < needed_ms
+            and self._sealed_batches
+            and self._delivery_time_left_ms(self._sealed_batches[0]) < needed_ms
+        ):
+            batch = self._sealed_batches.popleft()
             batch.fail(with_outcome(error, batch.outcome))
 
-    def _may_divide(self, batch: ProducerBatch) -> bool:
+    def _may_split(self, batch: ProducerBatch) -> bool:
         """Splitting is not possible if a batch may have been applied, because it must keep its sequence number."""
-        return batch.is_divisible and all(b.outcome is Outcome.NOT_APPLIED for b in self._sealed)
+        return batch.is_divisible and all(b.outcome is Outcome.NOT_APPLIED for b in self._sealed_batches)
 
     def _split_first_batch(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large for the topic or for the free depth of a queue, and return whether
         that was possible.
         """
-        if not self._may_divide(batch):
+        if not self._may_split(batch):
             return False
         self._next_sequence = batch.sequence or 0
-        self._sealed.popleft()
-        for b in self._sealed:
+        self._sealed_batches.popleft()
+        for b in self._sealed_batches:
             b.clear_sequence()
-        self._sealed.extendleft(reversed(batch.split_in_half()))
+        self._sealed_batches.extendleft(reversed(batch.split_in_half()))
         return True
 
     # -- stream
@@ -456,36 +472,36 @@ class PartitionSender:
         """Pipeline batches up to the in-flight limit until an attempt fails, then rewind to the first unacknowledged
         batch.
         """
-        self._is_streaming = True
-        self._refused = False
-        self._advance()
-        while not self._refused or self._flights or self._submitted:
+        self._is_pipelining = True
+        self._must_stop_pipelining = False
+        self._send_ready_batches()
+        while not self._must_stop_pipelining or self._send_tasks or self._directly_sent_batches:
             await self._wait()
-        self._is_streaming = False
+        self._is_pipelining = False
         self._requeue_in_flight()
 
     def _requeue_in_flight(self) -> None:
         """Requeue the in-flight batches for a retry, except those that must not be sent twice."""
-        window = self._window
-        self._window = []
+        window = self._in_flight_batches
+        self._in_flight_batches = []
         for batch in reversed(window):
             if batch.outcome is Outcome.NOT_APPLIED or self._settings.idempotent:
-                self._sealed.appendleft(batch)
+                self._sealed_batches.appendleft(batch)
             else:
                 assert batch.last_error is not None
                 batch.fail(with_outcome(batch.last_error, batch.outcome))
 
-    def _advance(self) -> None:
+    def _send_ready_batches(self) -> None:
         """Send the batches that fit the in-flight window. If the sender is not pipelining, wake its task instead."""
-        if self._refused or not self._is_streaming:
+        if self._must_stop_pipelining or not self._is_pipelining:
             self._wake.set()
             return
-        while not self._is_sealing and len(self._window) < self._in_flight:
-            if self._sealed:
+        while not self._is_sealing and len(self._in_flight_batches) < self._in_flight_limit:
+            if self._sealed_batches:
                 batch = self._move_to_in_flight()
-                if not self._submit(batch):
-                    self._launch(self._send_in_flight(batch))
-            elif self._open is None or (self._window and self._should_linger(self._open)):
+                if not self._try_send_directly(batch):
+                    self._start_send_task(self._send_in_flight(batch))
+            elif self._open is None or (self._in_flight_batches and self._should_linger(self._open)):
                 return
             else:
                 self._is_sealing = True
@@ -493,10 +509,10 @@ class PartitionSender:
 
     def _move_to_in_flight(self) -> ProducerBatch:
         """Move the first queued batch into the in-flight window."""
-        batch = self._sealed.popleft()
+        batch = self._sealed_batches.popleft()
         self._assign_sequence(batch)
-        self._window.append(batch)
-        batch.window_position = len(self._window)
+        self._in_flight_batches.append(batch)
+        batch.window_position = len(self._in_flight_batches)
         return batch
 
     def _should_linger(self, batch: ProducerBatch) -> bool:
@@ -504,26 +520,26 @@ class PartitionSender:
         time.
         """
         left_s = batch.created + self._settings.linger_ms / 1000 - self._loop.time()
-        if left_s > 0 and self._linger is None:
-            self._linger = self._loop.call_later(left_s, self._on_linger_expired)
+        if left_s > 0 and self._linger_timer is None:
+            self._linger_timer = self._loop.call_later(left_s, self._on_linger_expired)
         return left_s > 0
 
     def _on_linger_expired(self) -> None:
-        self._linger = None
-        self._advance()
+        self._linger_timer = None
+        self._send_ready_batches()
 
     def _stop_timers(self) -> None:
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         if self._span is not None:
             self._span.cancel()
             self._span = None
 
-    def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
+    def _start_send_task(self, flight: Coroutine[Any, Any, None]) -> None:
         # Tasks start in the order of their creation, and so do their calls, so batches are sent in order.
         task = self._loop.create_task(flight)
-        self._flights.add(task)
+        self._send_tasks.add(task)
         task.add_done_callback(self._on_request_done)
 
     def _seal_and_send(self) -> None:
@@ -532,41 +548,46 @@ class PartitionSender:
         """
         self._is_sealing = False
         try:
-            if self._is_streaming and self._open is not None and not self._sealed and not self._refused:
+            if (
+                self._is_pipelining
+                and self._open is not None
+                and not self._sealed_batches
+                and not self._must_stop_pipelining
+            ):
                 self.seal()
             else:
-                self._advance()
+                self._send_ready_batches()
         except Exception as error:  # noqa: BLE001
             self._fail_after_crash(error)
 
-    def _submit(self, batch: ProducerBatch) -> bool:
+    def _try_send_directly(self, batch: ProducerBatch) -> bool:
         """Try to send a small batch directly on the open produce stream, which avoids the cost of an asyncio task.
         Return whether the batch was sent.
 
         This is not possible while a task is sending, because this batch could overtake that task's batch.
         """
-        if not self._pipelines_on_stream or self._flights or batch.size >= LOAD_BYTES:
+        if not self._pipelines_on_stream or self._send_tasks or batch.size >= LOAD_BYTES:
             return False
         began = self._loop.time()
         try:
-            timeout_ms = self._timeout_ms(batch, began)
+            timeout_ms = self._attempt_timeout_ms(batch, began)
             channel = self._router.channel_for(self._topic, self._partition)
         except RaftmqError:
             return False  # the task gets the same error, and handles it
         abandon = channel.submit(
-            self._request(batch), timeout_ms, partial(self._on_submitted_done, batch, began, timeout_ms)
+            self._request(batch), timeout_ms, partial(self._on_direct_send_done, batch, began, timeout_ms)
         )
         if abandon is None:
             return False
         batch.attempts += 1
-        self._submitted[batch] = abandon
+        self._directly_sent_batches[batch] = abandon
         return True
 
-    def _on_submitted_done(
+    def _on_direct_send_done(
         self, batch: ProducerBatch, began: float, timeout_ms: int, result: broker_pb2.ProduceResponse | RaftmqError
     ) -> None:
         """Handle the response or error for a batch that was sent directly on the stream, and send the next batches."""
-        del self._submitted[batch]
+        del self._directly_sent_batches[batch]
         try:
             if isinstance(result, RaftmqError):
                 raise result
@@ -574,24 +595,24 @@ class PartitionSender:
             self._on_acknowledged(batch, began, result)
         except RaftmqError as error:
             self._note_failure(batch, timeout_ms, error)
-            self._refused = True
-            if self._is_streaming:
-                self._launch(self._router.refresh_after(error, batch.deadline))
+            self._must_stop_pipelining = True
+            if self._is_pipelining:
+                self._start_send_task(self._router.refresh_after(error, batch.deadline))
         except Exception as error:  # noqa: BLE001
             self._fail_after_crash(error)
-        self._advance()
+        self._send_ready_batches()
 
     async def _send_in_flight(self, batch: ProducerBatch) -> None:
         try:
             await self._send(batch, on_stream=self._pipelines_on_stream)
         except RaftmqError:
-            # `_probe` acts on the error, when no other batch is in flight.
-            self._refused = True
+            # `_send_oldest_batch_alone` acts on the error, when no other batch is in flight.
+            self._must_stop_pipelining = True
 
     def _on_request_done(self, task: asyncio.Task[None]) -> None:
-        self._flights.discard(task)
+        self._send_tasks.discard(task)
         self._on_task_done(task)
-        self._advance()
+        self._send_ready_batches()
 
     # -- both
 
@@ -604,7 +625,7 @@ class PartitionSender:
     async def _send(self, batch: ProducerBatch, *, on_stream: bool) -> None:
         """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
         began = self._loop.time()
-        timeout_ms = self._timeout_ms(batch, began)
+        timeout_ms = self._attempt_timeout_ms(batch, began)
         left_ms = int((batch.deadline - began) * 1000)
         request = self._request(batch)
         protobuf_conversion.set_duration(request.timeout, timeout_ms)
@@ -618,11 +639,11 @@ class PartitionSender:
             self._note_failure(batch, timeout_ms, error)
             raise
         except asyncio.CancelledError:
-            batch.note(Outcome.UNKNOWN)
+            batch.note_send_outcome(Outcome.UNKNOWN)
             raise
         self._on_acknowledged(batch, began, response)
 
-    def _timeout_ms(self, batch: ProducerBatch, now: float) -> int:
+    def _attempt_timeout_ms(self, batch: ProducerBatch, now: float) -> int:
         """Return the timeout of the next attempt to send `batch`. Raises DeadlineExceeded if its delivery timeout has
         expired.
         """
@@ -640,11 +661,11 @@ class PartitionSender:
             batch=batch.message,
             acks=self._acks,
             expected_offset=batch.expected_offset,
-            transaction=self._identities.transaction(),
+            transaction=self._producer_id_source.transaction(),
         )
 
     def _note_failure(self, batch: ProducerBatch, timeout_ms: int, error: RaftmqError) -> None:
-        batch.note(error.outcome)
+        batch.note_send_outcome(error.outcome)
         # A certificate problem lasts, so it explains a timeout better than the silence of another node does.
         before = batch.last_error
         batch.last_error = most_informative_error(before, error) if isinstance(before, TlsFailed) else error
@@ -655,10 +676,10 @@ class PartitionSender:
         ended = self._loop.time()
         receipt = response.receipt
         self._adapt_in_flight_limit(batch, ended - began)
-        self._acked_epoch = max(self._acked_epoch, receipt.leader_epoch)
+        self._acked_leader_epoch = max(self._acked_leader_epoch, receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
-        if batch in self._window:
-            self._window.remove(batch)
+        if batch in self._in_flight_batches:
+            self._in_flight_batches.remove(batch)
         if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
             latency_us = int((ended - batch.created) * 1_000_000)
             batch.succeed(protobuf_conversion.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
@@ -670,20 +691,20 @@ class PartitionSender:
         resent if the connection broke. The lower limit follows from what was in flight with `batch`, not from the
         present limit, so that one delay does not count once for each batch.
         """
-        if not self._window:  # the batch was sent alone
+        if not self._in_flight_batches:  # the batch was sent alone
             fits = int(SLOW_S / max(seconds, 0.001))
         else:
-            fits = int(batch.window_position * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1
-        self._in_flight = min(max(fits, 1), self._settings.max_in_flight)
+            fits = int(batch.window_position * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight_limit + 1
+        self._in_flight_limit = min(max(fits, 1), self._settings.max_in_flight)
 
     def _fail_permanently(self, error: RaftmqError) -> None:
         """Fail all batches, and every later `append`, with `error`."""
-        if self._fatal is not None:
+        if self._fatal_error is not None:
             return
-        self._fatal = error
+        self._fatal_error = error
         batches = self.unfinished_batches()
-        self._window = []
-        self._sealed = deque()
+        self._in_flight_batches = []
+        self._sealed_batches = deque()
         self._open = None
         for batch in batches:
             batch.fail(with_outcome(error, batch.outcome))
@@ -692,5 +713,5 @@ class PartitionSender:
         await self._wake.wait()
         self._wake.clear()
 
-    def _left_ms(self, batch: ProducerBatch) -> int:
+    def _delivery_time_left_ms(self, batch: ProducerBatch) -> int:
         return int((batch.deadline - self._loop.time()) * 1000)

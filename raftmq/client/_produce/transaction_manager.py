@@ -11,10 +11,10 @@ import contextlib
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._consume.membership import CoordinatorClient
 from raftmq.client._instrumentation import traced_class
 from raftmq.client._net.router import Request, Router
-from raftmq.client._produce.accumulator import Identity, ProducerSettings
+from raftmq.client._produce.accumulator import ProducerIdAndEpoch, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.types import Acks, Compression
 from raftmq.common import rpc_methods
@@ -56,7 +56,7 @@ class TransactionSettings:
     compression: Compression
 
     @property
-    def within_ms(self) -> int:
+    def retry_timeout_ms(self) -> int:
         """The time for which failed requests are retried, in milliseconds."""
         return max(self.timeout_ms, WITHIN_MS_MIN)
 
@@ -88,14 +88,14 @@ class TransactionManager:
         """Why the open transaction cannot be committed."""
         policy = replace(router.policy, initial_ms=min(RETRY_MS, router.policy.initial_ms))
         self._router = Router(router.metadata, policy)
-        self._calls = CoordinatorCalls(self._router, name)
-        self._groups: dict[str, CoordinatorCalls] = {}
+        self._calls = CoordinatorClient(self._router, name)
+        self._groups: dict[str, CoordinatorClient] = {}
         self._settings: TransactionSettings | None = None
         self._transaction: types_pb2.Transaction | None = None
         """The open transaction or the next one. It is None until Begin has been called."""
-        self._is_used = False
+        self._may_have_sent = False
         """Whether anything may have been sent in the open transaction."""
-        self._is_doubtful = False
+        self._is_outcome_in_doubt = False
         """Whether the outcome of the last transaction is unknown."""
         self._used_at = 0.0
         """When the coordinator last returned an identity, by the event loop's clock."""
@@ -104,15 +104,15 @@ class TransactionManager:
 
     # -- for who sends -----------------------------------------------------------------------------------------------
 
-    async def next_identity(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
-        """Return the producer id and epoch of the current transaction. See `sender.Identities`."""
+    async def next_identity(self, _stale: ProducerIdAndEpoch | None, *, timeout_ms: int) -> ProducerIdAndEpoch:
+        """Return the producer id and epoch of the current transaction. See `sender.ProducerIdSource`."""
         assert self._transaction is not None
-        return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
+        return ProducerIdAndEpoch(self._transaction.producer_id, self._transaction.producer_epoch)
 
     def transaction(self) -> types_pb2.Transaction:
         """Return the current transaction for use in a request, and record that it now needs a commit or an abort."""
         assert self._transaction is not None
-        self._is_used = True
+        self._may_have_sent = True
         return self._transaction
 
     async def producer(self, topic: str) -> TransactionProducer:
@@ -126,9 +126,9 @@ class TransactionManager:
             producer = self.producers.setdefault(topic, opened)
         return producer
 
-    def group(self, name: str) -> CoordinatorCalls:
+    def group(self, name: str) -> CoordinatorClient:
         """Return the object that sends requests to a consumer group's coordinator."""
-        return self._groups.setdefault(name, CoordinatorCalls(self._router, name))
+        return self._groups.setdefault(name, CoordinatorClient(self._router, name))
 
     def fail(self, error: RaftmqError) -> None:
         """Mark the transaction as failed, as when a record could not be stored.
@@ -145,7 +145,7 @@ class TransactionManager:
         if self.failure is not None:
             raise with_outcome(self.failure, Outcome.NOT_APPLIED)
 
-    def raise_loss(self) -> None:
+    def raise_if_fenced(self) -> None:
         """Raise FencedProducer if another process has taken over this transactional id."""
         if self._loss is not None:
             raise self._loss.copy()
@@ -158,14 +158,16 @@ class TransactionManager:
         Raises FencedProducer if another process has taken over the transactional id, or the last error if a request to
         the coordinator fails.
         """
-        self.raise_loss()
+        self.raise_if_fenced()
         if self.is_busy:
             text = f"transaction {self.name} is already open in this client: concurrent transactions need different ids"
             raise PreconditionFailed(text, field="id")
         self.is_busy = True
         try:
-            if self._is_doubtful or (self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S):
-                await self._resolve_in_doubt(settings.within_ms)
+            if self._is_outcome_in_doubt or (
+                self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S
+            ):
+                await self._resolve_in_doubt(settings.retry_timeout_ms)
             if self._settings != settings:
                 await self._drop_producers()
             if self._transaction is None or self._settings is None or self._settings.timeout_ms != settings.timeout_ms:
@@ -174,7 +176,7 @@ class TransactionManager:
             self.is_busy = False
             raise
         self._settings = settings
-        self._is_used = False
+        self._may_have_sent = False
         self.failure = None
         for producer in self.producers.values():
             producer.start_over()
@@ -195,12 +197,12 @@ class TransactionManager:
 
         An error has the outcome NOT_APPLIED if the transaction was aborted, and UNKNOWN if no node responded.
         """
-        if not self._is_used:
+        if not self._may_have_sent:
             return
         assert self._settings is not None
-        self._is_doubtful = True
+        self._is_outcome_in_doubt = True
         try:
-            await self._end(self._settings.within_ms, commit=True)
+            await self._end_transaction(self._settings.retry_timeout_ms, commit=True)
         except TransactionAborted as error:
             raise with_outcome(error, Outcome.NOT_APPLIED) from None  # regardless of the outcome of earlier attempts
         except RaftmqError as error:
@@ -215,9 +217,9 @@ class TransactionManager:
         If no node responds, it is aborted when the next transaction begins or when it times out.
         """
         self.fail(Unavailable("the transaction is aborted", outcome=Outcome.NOT_APPLIED))
-        self._is_doubtful = self._is_doubtful or self._is_used
+        self._is_outcome_in_doubt = self._is_outcome_in_doubt or self._may_have_sent
         await self._drop_producers()
-        if self._is_doubtful:
+        if self._is_outcome_in_doubt:
             with contextlib.suppress(RaftmqError):
                 await self._resolve_in_doubt(ABORT_MS)
 
@@ -245,26 +247,28 @@ class TransactionManager:
         if self._transaction is not None:
             request.producer_id = self._transaction.producer_id
             request.producer_epoch = self._transaction.producer_epoch
-        self._adopt_identity(await self._call(rpc_methods.BEGIN_TRANSACTION, request, settings.within_ms))
+        self._adopt_identity(
+            await self._call_coordinator(rpc_methods.BEGIN_TRANSACTION, request, settings.retry_timeout_ms)
+        )
 
     async def _resolve_in_doubt(self, within_ms: int) -> None:
         """Resolve a previous transaction whose outcome is in doubt, by aborting it unless it has already committed."""
         try:
-            await self._end(within_ms, commit=False)
+            await self._end_transaction(within_ms, commit=False)
         except PreconditionFailed as error:
             if type(error) is not PreconditionFailed:
                 raise
-            await self._end(within_ms, commit=True)  # repeating the commit only returns the next identity
+            await self._end_transaction(within_ms, commit=True)  # repeating the commit only returns the next identity
         except UnknownTransaction:
             self._transaction = None
-            self._is_doubtful = False
+            self._is_outcome_in_doubt = False
 
-    async def _end(self, within_ms: int, *, commit: bool) -> None:
+    async def _end_transaction(self, within_ms: int, *, commit: bool) -> None:
         request = transactions_pb2.EndTransactionRequest(transaction=self._transaction, commit=commit)
-        self._adopt_identity(await self._call(rpc_methods.END_TRANSACTION, request, within_ms))
-        self._is_doubtful = False
+        self._adopt_identity(await self._call_coordinator(rpc_methods.END_TRANSACTION, request, within_ms))
+        self._is_outcome_in_doubt = False
 
-    async def _call(self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
+    async def _call_coordinator(self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
         """Send a request to the coordinator, with retries. All of its requests are idempotent."""
         try:
             return await self._calls.call(method, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import ProducerBatch, ProducerSettings
-from raftmq.client._produce.sender import Identities
+from raftmq.client._produce.sender import ProducerIdSource
 from raftmq.client.producer import Producer
 from raftmq.errors import RaftmqError
 
@@ -14,7 +14,7 @@ BUFFER_BYTES = 64 * 1024 * 1024
 """How many bytes of records for a topic may wait for their acknowledgement."""
 
 
-class TransactionOwner(Identities, Protocol):
+class TransactionOwner(ProducerIdSource, Protocol):
     """The operations that a `TransactionProducer` needs from the owner of its transactional id."""
 
     def fail(self, error: RaftmqError) -> None: ...
@@ -26,12 +26,12 @@ class TransactionProducer(Producer):
 
     def __init__(self, topic: str, router: Router, settings: ProducerSettings, user: TransactionOwner) -> None:
         super().__init__(topic, router, settings, buffer_bytes=BUFFER_BYTES, identities=user)
-        self._user = user
+        self._transaction_owner = user
 
     def seal(self) -> None:
         """Send all batches immediately, and reject further records, such as those from a task that is still running."""
         self._open = False
-        self._budget.close()
+        self._buffer_budget.close()
         for _, sender in sorted(self._senders.items()):
             sender.seal()
 
@@ -44,7 +44,7 @@ class TransactionProducer(Producer):
     def fail(self, error: RaftmqError) -> None:
         """Fail all records with `error`, and stop sending permanently. The caller must still await `stop_senders`."""
         self._open = False
-        self._budget.close()
+        self._buffer_budget.close()
         for _, sender in sorted(self._senders.items()):
             sender.fail(error)
 
@@ -56,10 +56,10 @@ class TransactionProducer(Producer):
         super()._on_batch_finished(batch)
         if batch.error is not None:
             batch.mark_errors_retrieved()
-            self._user.fail(batch.error)
+            self._transaction_owner.fail(batch.error)
 
     def _check_open(self) -> None:
         if not self._open:
-            self._user.raise_failure()
+            self._transaction_owner.raise_failure()
             raise RuntimeError("the transaction has ended, and accepts no more records")
         super()._check_open()

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import to_duration, validating_constructor
 from raftmq.client._net.router import Reply, Request, Router
-from raftmq.client._produce.record_encoding import check_acks, to_record
-from raftmq.client._queue.stop_limit import StopLimit
+from raftmq.client._produce.record_encoding import check_acks, record_to_proto
+from raftmq.client._queue.stop_limit import ShutdownTimeout
 from raftmq.client.retry import OutcomeTracker
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.common import grpc_status, rpc_methods
@@ -119,7 +119,7 @@ class HasToken(Protocol):
 MessageT = TypeVar("MessageT", bound=HasToken)
 
 
-class _Batch(NamedTuple):
+class _AckBatch(NamedTuple):
     """Collects background acknowledgements until they are sent together in one request."""
 
     messages: list[Any]
@@ -137,7 +137,7 @@ def tokens_of(pending: Sequence[PendingSettle]) -> list[bytes]:
     return tokens
 
 
-def _complete(callbacks: Sequence[SettleCallback], results: Results) -> None:
+def _complete_callbacks(callbacks: Sequence[SettleCallback], results: Results) -> None:
     """Pass each message's result to its own callback."""
     for position, callback in enumerate(callbacks):
         if callback.done():
@@ -161,24 +161,24 @@ class Settler:
         group: str,
         partition: int,
         timeout_ms: int,
-        stop_limit: StopLimit | None = None,
+        stop_limit: ShutdownTimeout | None = None,
     ) -> None:
         self._router = router
-        self._stop_limit = stop_limit or StopLimit()
+        self._stop_limit = stop_limit or ShutdownTimeout()
         self._topic = topic
         self._group = group
         self._partition = partition
         self._timeout_ms = timeout_ms
-        self._pending: list[PendingSettle] = []
-        self._batch: _Batch | None = None
-        self._is_due = False
+        self._pending_settlements: list[PendingSettle] = []
+        self._ack_batch: _AckBatch | None = None
+        self._is_send_scheduled = False
         self._calls: set[asyncio.Task[None]] = set()
-        self._piggybacks = True
+        self._may_piggyback_acks = True
         """Whether acknowledgements are piggybacked on polls. This stops once a node ignores them."""
         self._is_polling = False
         """Whether a poll that does not wait for messages is in flight, so that the next one is likely to follow
         soon."""
-        self._poll_wait: asyncio.TimerHandle | None = None
+        self._poll_wait_timer: asyncio.TimerHandle | None = None
 
     def settle(
         self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
@@ -188,8 +188,10 @@ class Settler:
         """
         options = SettleOptions(kind, delay_ms, reason, error)
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(options, (token,), partial(_complete, (callback,)), processed_key))
-        self._wake()
+        self._pending_settlements.append(
+            PendingSettle(options, (token,), partial(_complete_callbacks, (callback,)), processed_key)
+        )
+        self._schedule_send()
         return callback
 
     def release_unseen(self, token: bytes) -> asyncio.Future[SettleResult]:
@@ -198,35 +200,39 @@ class Settler:
         The future raises the same errors as that of `settle`.
         """
         callback: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
-        self._pending.append(PendingSettle(_UNDELIVERED, (token,), partial(_complete, (callback,))))
-        self._wake()
+        self._pending_settlements.append(
+            PendingSettle(_UNDELIVERED, (token,), partial(_complete_callbacks, (callback,)))
+        )
+        self._schedule_send()
         return callback
 
-    def ack_batch(self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]) -> None:
+    def ack_in_background(
+        self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]
+    ) -> None:
         """Acknowledge messages in the background. `report` receives each message and its result exactly once, together
         with other messages of the same request.
         """
         if len(messages) > TOKENS_MAX:
             for first in range(0, len(messages), TOKENS_MAX):
-                self.ack_batch(messages[first : first + TOKENS_MAX], report)
+                self.ack_in_background(messages[first : first + TOKENS_MAX], report)
             return
-        batch = self._batch
+        batch = self._ack_batch
         if batch is None or batch.report is not report or len(batch.tokens) + len(messages) > TOKENS_MAX:
-            batch = self._batch = _Batch([], [], report)
-            self._pending.append(PendingSettle(_ACK, batch.tokens, partial(report, batch.messages)))
+            batch = self._ack_batch = _AckBatch([], [], report)
+            self._pending_settlements.append(PendingSettle(_ACK, batch.tokens, partial(report, batch.messages)))
         batch.messages.extend(messages)
         batch.tokens.extend(map(_token_of, messages))
         if not self._is_polling:
-            self._wake()
-        elif self._poll_wait is None:
-            self._poll_wait = asyncio.get_running_loop().call_later(POLL_WAIT_S, self._end_poll_wait)
+            self._schedule_send()
+        elif self._poll_wait_timer is None:
+            self._poll_wait_timer = asyncio.get_running_loop().call_later(POLL_WAIT_S, self._end_poll_wait)
 
     def ack_together(self, acks: Sequence[tuple[bytes, SettleCallback]]) -> None:
         """Acknowledge messages in one request and in this order, and report each result to the message's callback."""
         tokens = [token for token, _ in acks]
         callbacks = [callback for _, callback in acks]
-        self._pending.append(PendingSettle(_ACK, tokens, partial(_complete, callbacks)))
-        self._wake()
+        self._pending_settlements.append(PendingSettle(_ACK, tokens, partial(_complete_callbacks, callbacks)))
+        self._schedule_send()
 
     async def extend(
         self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
@@ -243,7 +249,7 @@ class Settler:
             lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
             alone=alone,
         )
-        response, _, doubtful = await self._call(rpc_methods.EXTEND, request)
+        response, _, doubtful = await self._call_with_retries(rpc_methods.EXTEND, request)
         refused = {failure.position: _to_settle_error(failure.error, doubtful) for failure in response.failures}
         return int(response.lease.ToMilliseconds()), refused
 
@@ -259,19 +265,19 @@ class Settler:
             group=self._group,
             tokens=tokens,
             processed_keys=processed_keys,
-            records=[to_record(record, self._router.metadata.clock) for record in records],
+            records=[record_to_proto(record, self._router.metadata.clock) for record in records],
             acks=acks.value,
         )
         request.timeout.FromMilliseconds(min(self._timeout_ms, CALL_TIMEOUT_MS))
         loop = asyncio.get_running_loop()
         began = loop.time()
-        response, attempts, _ = await self._call(rpc_methods.ACK_AND_PUBLISH, request)
+        response, attempts, _ = await self._call_with_retries(rpc_methods.ACK_AND_PUBLISH, request)
         if not response.HasField("receipt"):
             return AckReceipt(None, tuple(response.already_processed))
         latency_us = int((loop.time() - began) * 1_000_000)
         return AckReceipt(protobuf_conversion.receipt(response.receipt, latency_us=latency_us, attempts=attempts))
 
-    async def ack_in(self, transaction: types_pb2.Transaction, tokens: Sequence[bytes]) -> None:
+    async def ack_in_transaction(self, transaction: types_pb2.Transaction, tokens: Sequence[bytes]) -> None:
         """Acknowledge messages as part of `transaction`.
 
         Raises the first error, such as LeaseExpired, if any message is rejected. The transaction must then be aborted.
@@ -283,25 +289,27 @@ class Settler:
                 tokens=tokens[first : first + TOKENS_MAX],
                 transaction=transaction,
             )
-            response, _, doubtful = await self._call(rpc_methods.ACK, request)
+            response, _, doubtful = await self._call_with_retries(rpc_methods.ACK, request)
             for failure in response.failures:
                 raise _to_settle_error(failure.error, doubtful)
 
     # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
 
-    def take_acks(self) -> list[PendingSettle]:
+    def take_acks_to_piggyback(self) -> list[PendingSettle]:
         """Remove and return the pending acknowledgements, to be piggybacked on a Receive request. The leader then
         writes one log entry for both.
 
         The caller must pass them to `report_ack_results` or `requeue_acks`.
         """
-        if not self._piggybacks:
+        if not self._may_piggyback_acks:
             return []
         self._is_polling = True
-        acks = [pending for pending in self._pending if pending.options == _ACK and not pending.processed_key]
+        acks = [
+            pending for pending in self._pending_settlements if pending.options == _ACK and not pending.processed_key
+        ]
         if sum([len(pending.tokens) for pending in acks]) > TOKENS_MAX:
             return []
-        self._remove(acks)
+        self._remove_pending(acks)
         return acks
 
     def report_ack_results(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
@@ -311,81 +319,83 @@ class Settler:
         """
         self._end_poll_wait()
         if response.HasField("acked"):
-            _resolve(messages, response.acked, doubtful=False)
+            _dispatch_settle_results(messages, response.acked, doubtful=False)
         elif messages:
-            self._piggybacks = False
+            self._may_piggyback_acks = False
             self.requeue_acks(messages)
 
     def requeue_acks(self, messages: Sequence[PendingSettle]) -> None:
         """Requeue the acknowledgements that were piggybacked on a failed Receive request, to be sent in a request of
         their own.
         """
-        self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
+        self._pending_settlements[:0] = [message._replace(is_doubtful=True) for message in messages]
         self._end_poll_wait()
 
     def _end_poll_wait(self) -> None:
         self._is_polling = False
-        if self._poll_wait is not None:
-            self._poll_wait.cancel()
-            self._poll_wait = None
-        if self._pending:
-            self._wake()
+        if self._poll_wait_timer is not None:
+            self._poll_wait_timer.cancel()
+            self._poll_wait_timer = None
+        if self._pending_settlements:
+            self._schedule_send()
 
     async def wait_until_drained(self) -> None:
         """Wait until every pending acknowledgement and rejection has succeeded or failed."""
         self._end_poll_wait()
-        while self._pending or self._calls:
+        while self._pending_settlements or self._calls:
             if self._calls:
                 await asyncio.wait(set(self._calls))
             else:
                 await asyncio.sleep(0)
 
-    def _wake(self) -> None:
+    def _schedule_send(self) -> None:
         """Schedule the pending acknowledgements and rejections to be sent two event loop iterations from now.
 
         The delay lets a Receive request in the next iteration carry them instead.
         """
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
             loop = asyncio.get_running_loop()
-            loop.call_soon(loop.call_soon, self._send)
+            loop.call_soon(loop.call_soon, self._send_pending)
 
-    def _send(self) -> None:
-        self._is_due = False
-        while self._pending and len(self._calls) < IN_FLIGHT_MAX:
-            options = self._pending[0].options
+    def _send_pending(self) -> None:
+        self._is_send_scheduled = False
+        while self._pending_settlements and len(self._calls) < IN_FLIGHT_MAX:
+            options = self._pending_settlements[0].options
             alike = []
             count = 0
-            for pending in self._pending:
+            for pending in self._pending_settlements:
                 if pending.options == options:
                     alike.append(pending)
                     if (count := count + len(pending.tokens)) >= TOKENS_MAX:
                         break
-            self._remove(alike)
+            self._remove_pending(alike)
             call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
             self._calls.add(call)
             call.add_done_callback(self._on_call_done)
 
-    def _remove(self, taken: Sequence[PendingSettle]) -> None:
+    def _remove_pending(self, taken: Sequence[PendingSettle]) -> None:
         """Remove acknowledgements and rejections from the pending list, because a request now carries them."""
-        self._batch = None
-        if len(taken) == len(self._pending):
-            self._pending = []
+        self._ack_batch = None
+        if len(taken) == len(self._pending_settlements):
+            self._pending_settlements = []
         elif taken:
             taken_ids = set(map(id, taken))
-            self._pending = [pending for pending in self._pending if id(pending) not in taken_ids]
+            self._pending_settlements = [
+                pending for pending in self._pending_settlements if id(pending) not in taken_ids
+            ]
 
     def _on_call_done(self, call: asyncio.Task[None]) -> None:
         self._calls.discard(call)
-        if self._pending:
-            self._wake()
+        if self._pending_settlements:
+            self._schedule_send()
 
     async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
         tokens = tokens_of(messages)
         keys = [message.processed_key for message in messages for _ in message.tokens]
         try:
-            method, request = settle_request(self._topic, self._group, options, tokens, keys)
-            response, _, doubtful = await self._call(method, request)
+            method, request = build_settle_request(self._topic, self._group, options, tokens, keys)
+            response, _, doubtful = await self._call_with_retries(method, request)
         except BaseException as error:
             if len(messages) > 1 and isinstance(error, InvalidArgument):
                 # One message has an invalid value. Find it by bisection, and settle the others.
@@ -399,9 +409,9 @@ class Settler:
             if not isinstance(error, RaftmqError):
                 raise
             return
-        _resolve(messages, response, doubtful=doubtful)
+        _dispatch_settle_results(messages, response, doubtful=doubtful)
 
-    async def _call(self, method: Method[Request, Reply], request: Request) -> tuple[Reply, int, bool]:
+    async def _call_with_retries(self, method: Method[Request, Reply], request: Request) -> tuple[Reply, int, bool]:
         """Send a request with retries. Return the response, the number of attempts, and whether an earlier attempt may
         have been applied.
         """
@@ -431,7 +441,7 @@ class Settler:
         return response, attempts, doubt.is_there
 
 
-def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
+def _dispatch_settle_results(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
     """Pass the broker's result for each acknowledged or rejected message to that message's callback.
 
     `response` identifies the messages by the position of their tokens in the request.
@@ -460,7 +470,7 @@ def _to_settle_error(error: Any, doubtful: bool) -> RaftmqError:
     return with_outcome(rejection, Outcome.UNKNOWN) if doubtful else rejection
 
 
-def settle_request(
+def build_settle_request(
     topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
 ) -> tuple[AnyMethod, Any]:
     """Return the gRPC method and the request that acknowledge or reject the messages with these tokens. Raises

@@ -20,7 +20,7 @@ from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Protocol, cast
 
 from raftmq.client._net.callback_executor import ThreadedCallback, is_async
-from raftmq.client._net.event_loop import is_cancelled
+from raftmq.client._net.event_loop import is_current_task_cancelling
 from raftmq.client._queue.acknowledgements import Results
 from raftmq.client._queue.leases import Lease
 from raftmq.client.queue_message import QueueMessage
@@ -56,7 +56,7 @@ class MessageSource(Protocol):
     def put_back(self, message: QueueMessage) -> None:
         """Return a message that the application has not seen to the front of the prefetch buffer."""
 
-    def adjust_waiting(self, free: int) -> None:
+    def adjust_waiting_tasks(self, free: int) -> None:
         """Adjust the count of handler tasks that are waiting for a message by `free`, which may be negative."""
 
     def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
@@ -68,7 +68,7 @@ class MessageSource(Protocol):
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         """Stop tracking messages whose acknowledgement has succeeded or failed."""
 
-    def reporting_losses(self, on_lost: Callable[[Lease], None]) -> AbstractContextManager[None]:
+    def reporting_lost_leases(self, on_lost: Callable[[Lease], None]) -> AbstractContextManager[None]:
         """Pass each lease that is lost during the block to `on_lost`."""
 
     def limit_stop_time(self) -> AbstractContextManager[None]:
@@ -86,33 +86,33 @@ class MessageHandler:
         self._concurrency = concurrency
         self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
         """The handler tasks in start order, so that simulated runs are repeatable."""
-        self._working = 0
+        self._running_handler_count = 0
         """The number of tasks whose handler has not returned. The other tasks are settling their messages."""
-        self._failed: set[QueueMessage] = set()
+        self._settling_messages: set[QueueMessage] = set()
         """The messages of those other tasks."""
-        self._finished: list[QueueMessage] = []
+        self._handled_messages: list[QueueMessage] = []
         """The messages whose handlers have returned since the last call of `_finish`."""
         self._loop = asyncio.get_running_loop()
         self._acks_in_flight = 0
         """The number of acknowledgements in flight."""
         self._acks_done = asyncio.Event()
-        self._report = self._on_acknowledged
+        self._ack_callback = self._on_acknowledged
         """Always the same object, so that acknowledgements of several calls can share a batch."""
         self._is_stopping = False
-        self._exit: BaseException | None = None
+        self._exit_exception: BaseException | None = None
         """The exception, such as SystemExit, with which the handler exited the application."""
 
     async def run(self, stop: asyncio.Event | None) -> None:
         """Process messages until `stop` is set or the worker closes, then wait for the running handlers. A SystemExit
         from the handler is re-raised.
         """
-        with self._source.reporting_losses(self._cancel_handlers):
+        with self._source.reporting_lost_leases(self._cancel_handlers):
             await self._run(stop)
 
     def _cancel_handlers(self, lease: Lease) -> None:
         """Cancel the handlers of a lost lease, because other workers may have their messages."""
         for message, task in self._tasks.items():
-            is_held = not (message.is_settled or message._is_in_transaction or message in self._failed)
+            is_held = not (message.is_settled or message._is_in_transaction or message in self._settling_messages)
             if message.delivery.lease is lease and is_held:
                 _log.warning("%r has lost its lease, so its handler is cancelled", message)
                 if getcoroutinestate(cast("Any", task.get_coro())) == CORO_CREATED:
@@ -128,17 +128,17 @@ class MessageHandler:
         work_on = self._process_message
         try:
             while not (self._is_stopping or self._source.is_over):
-                free = self._concurrency - self._working
+                free = self._concurrency - self._running_handler_count
                 messages = self._source.take(free) if free else []
                 for message in messages:
                     tasks[message] = start(work_on(message))
-                self._working += len(messages)
+                self._running_handler_count += len(messages)
                 if not messages:
-                    await self._wait(free)
-                if self._exit is not None:
-                    raise self._exit
-            while self._working > len(self._finished):
-                await self._wait(0)
+                    await self._wait_for_change(free)
+                if self._exit_exception is not None:
+                    raise self._exit_exception
+            while self._running_handler_count > len(self._handled_messages):
+                await self._wait_for_change(0)
             with self._source.limit_stop_time():
                 while settling := [task for task in self._tasks.values() if not task.done()]:
                     await asyncio.wait(settling)
@@ -146,8 +146,8 @@ class MessageHandler:
                 while self._acks_in_flight:
                     self._acks_done.clear()
                     await self._acks_done.wait()
-            if self._exit is not None:
-                raise self._exit
+            if self._exit_exception is not None:
+                raise self._exit_exception
         finally:
             ending = [*self._tasks.values(), stopping]
             for task in ending:
@@ -159,14 +159,14 @@ class MessageHandler:
                 self._source.put_back(message)
             self._pool.shutdown(wait=False)
 
-    async def _wait(self, free: int) -> None:
+    async def _wait_for_change(self, free: int) -> None:
         """Wait until the worker's state changes, for example because a message arrived or a handler finished."""
-        self._source.adjust_waiting(free)
+        self._source.adjust_waiting_tasks(free)
         try:
             self._source.changed.clear()
             await self._source.changed.wait()
         finally:
-            self._source.adjust_waiting(-free)
+            self._source.adjust_waiting_tasks(-free)
 
     async def _process_message(self, message: QueueMessage) -> None:
         error: BaseException | None
@@ -179,17 +179,17 @@ class MessageHandler:
             except BaseException as raised:  # noqa: BLE001  `_return_to_queue` raises it again, or logs it
                 error = raised
             if error is not None:
-                self._free(1)
-                self._failed.add(message)
+                self._free_handler_slots(1)
+                self._settling_messages.add(message)
                 try:
                     await self._return_to_queue(message, error)
                 finally:
-                    self._failed.discard(message)
+                    self._settling_messages.discard(message)
                 return
-            self._finished.append(message)
-            if len(self._finished) == self._working:
+            self._handled_messages.append(message)
+            if len(self._handled_messages) == self._running_handler_count:
                 self._finish()
-            elif len(self._finished) == 1:
+            elif len(self._handled_messages) == 1:
                 self._loop.call_soon(self._finish)
                 self._source.changed.set()  # `run` then wakes up right after `_finish`
         finally:
@@ -197,27 +197,27 @@ class MessageHandler:
 
     def _finish(self) -> None:
         """Free the slots of the handlers that have returned, and acknowledge their messages."""
-        finished = self._finished
-        self._finished = []
+        finished = self._handled_messages
+        self._handled_messages = []
         if not finished:
             return
-        self._free(len(finished))
+        self._free_handler_slots(len(finished))
         if not self._is_stopping:
             self._source.free_capacity(finished)
         if unsettled := [message for message in finished if message._needs_ack]:
             self._acks_in_flight += len(unsettled)
-            self._source.acknowledge(unsettled, self._report)
+            self._source.acknowledge(unsettled, self._ack_callback)
 
     async def _return_to_queue(self, message: QueueMessage, error: BaseException) -> None:
         """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
         traceback, because the cause may lie deep in a library.
         """
         if isinstance(error, SystemExit | KeyboardInterrupt):
-            self._exit = error
+            self._exit_exception = error
             await message._return_to_queue(error)
             self._source.changed.set()
             return
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+        if isinstance(error, asyncio.CancelledError) and is_current_task_cancelling():
             await message._return_to_queue(error)
             raise error
         end = ""
@@ -237,9 +237,9 @@ class MessageHandler:
         if not self._acks_in_flight:
             self._acks_done.set()
 
-    def _free(self, slots: int) -> None:
+    def _free_handler_slots(self, slots: int) -> None:
         """Mark `slots` handler tasks as free, and ask the queue consumer for that many more messages."""
-        self._working -= slots
+        self._running_handler_count -= slots
         self._source.request_messages(slots)
         self._source.changed.set()
 

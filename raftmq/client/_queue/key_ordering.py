@@ -32,20 +32,20 @@ KEY_RUN_MAX = 1_000
 """The maximum number of messages in a run. Their acknowledgements must fit into one request with others."""
 
 
-class KeyRunOwner(Protocol):
-    """The methods of a queue consumer that `KeyRun` needs to deliver messages with the same key in order."""
+class SameKeySequenceOwner(Protocol):
+    """The methods of a queue consumer that `SameKeySequence` needs to deliver messages with the same key in order."""
 
-    _runs: dict[KeyRun, None]
+    _same_key_sequences: dict[SameKeySequence, None]
 
     def _make_available(self, message: QueueMessage) -> None: ...
-    def _release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
+    def _release_messages(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
     def _settler(self, partition: int) -> Settler: ...
 
 
-def first_per_key(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
+def first_per_key(worker: SameKeySequenceOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
     """Return the messages that can be processed now: the first one of each key, and all those without a key.
 
-    The later messages of each key are queued in a `KeyRun`, which preserves their order.
+    The later messages of each key are queued in a `SameKeySequence`, which preserves their order.
     """
     first: list[QueueMessage] = []
     by_key: dict[bytes, list[QueueMessage]] = {}
@@ -56,50 +56,50 @@ def first_per_key(worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> list
         same.append(message)
     for same in by_key.values():
         if len(same) > 1:
-            KeyRun(worker, same)
+            SameKeySequence(worker, same)
     return first
 
 
-class KeyRun:
+class SameKeySequence:
     """A sequence of two or more leased messages with the same key, which the application receives one at a time.
 
     It holds no reference to the message that the application has, so that a dropped message can be garbage collected.
     """
 
-    def __init__(self, worker: KeyRunOwner, messages: Sequence[QueueMessage]) -> None:
+    def __init__(self, worker: SameKeySequenceOwner, messages: Sequence[QueueMessage]) -> None:
         self.is_broken = False
         """Whether a background acknowledgement has failed, so that no later message may be acknowledged."""
         self._worker = worker
         self._current: LeasedDelivery = messages[0].delivery
-        self._behind = deque(messages[1:])
-        self._held_back: list[tuple[bytes, SettleCallback]] = []
-        self._in_flight = 0
-        self._is_idle = asyncio.Event()
+        self._waiting_messages = deque(messages[1:])
+        self._deferred_acks: list[tuple[bytes, SettleCallback]] = []
+        self._acks_in_flight = 0
+        self._acks_done = asyncio.Event()
         """Set while no acknowledgement is in flight, in which case none is held back either."""
-        self._is_idle.set()
-        self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._check_slow)
+        self._acks_done.set()
+        self._slow_check_timer = asyncio.get_running_loop().call_later(IDLE_S, self._requeue_if_slow)
         messages[0]._key_run = self
-        worker._runs[self] = None
+        worker._same_key_sequences[self] = None
 
-    def release_next(self) -> None:
+    def deliver_next(self) -> None:
         """Make the next message with this key available to the application, now that the previous one is finished."""
-        if self._behind:
-            message = self._behind.popleft()
+        if self._waiting_messages:
+            message = self._waiting_messages.popleft()
             message._key_run, self._current = self, message.delivery
             self._worker._make_available(message)
-        if not self._behind:
+        if not self._waiting_messages:
             self.end()
 
     def end(self) -> None:
         """Release the messages that the application has not received yet."""
-        self._timer.cancel()
-        self._worker._runs.pop(self, None)
-        back = list(self._behind)
-        self._behind = deque()
+        self._slow_check_timer.cancel()
+        self._worker._same_key_sequences.pop(self, None)
+        back = list(self._waiting_messages)
+        self._waiting_messages = deque()
         if back:
-            self._worker._release(back)
+            self._worker._release_messages(back)
 
-    def _check_slow(self) -> None:
+    def _requeue_if_slow(self) -> None:
         """Requeue the prefetched messages with this key if the current one is slow to process. Otherwise they would use
         up prefetch capacity that other keys need, and keep their shared lease from expiring.
         """
@@ -109,7 +109,7 @@ class KeyRun:
         if due <= loop.time():
             self.end()
         else:
-            self._timer = loop.call_at(max(due, loop.time() + IDLE_S / 10), self._check_slow)
+            self._slow_check_timer = loop.call_at(max(due, loop.time() + IDLE_S / 10), self._requeue_if_slow)
 
     # -- acknowledgements, in order ----------------------------------------------------------------------------------
 
@@ -118,7 +118,7 @@ class KeyRun:
 
         Raises LeaseExpired if one of them may be redelivered instead.
         """
-        await self._is_idle.wait()
+        await self._acks_done.wait()
         if self.is_broken:
             raise _out_of_order_error()
 
@@ -129,20 +129,20 @@ class KeyRun:
         """
         message._key_run, lease = None, message.delivery.lease
         is_sure = lease.left_ms > 0 and not lease.is_fixed
-        self._held_back.append((message.token, _RunCallback(self, callback, goes_on=not is_sure)))
-        if not self._in_flight:
-            self._send()
+        self._deferred_acks.append((message.token, _SequenceSettleCallback(self, callback, goes_on=not is_sure)))
+        if not self._acks_in_flight:
+            self._send_deferred_acks()
         if is_sure:
-            self.release_next()
+            self.deliver_next()
 
-    def _send(self) -> None:
-        acks = self._held_back
-        self._held_back = []
-        self._in_flight = len(acks)
+    def _send_deferred_acks(self) -> None:
+        acks = self._deferred_acks
+        self._deferred_acks = []
+        self._acks_in_flight = len(acks)
         if not acks:
-            self._is_idle.set()
+            self._acks_done.set()
             return
-        self._is_idle.clear()
+        self._acks_done.clear()
         if self.is_broken:
             for _, callback in acks:
                 callback.set_exception(_out_of_order_error())
@@ -150,38 +150,38 @@ class KeyRun:
             self._worker._settler(self._current.partition).ack_together(acks)
 
     def _on_settled(self, *, is_done: bool, goes_on: bool) -> None:
-        self._in_flight -= 1
+        self._acks_in_flight -= 1
         if not is_done:
             self.is_broken = True
             self.end()
         elif goes_on:
-            self.release_next()
-        if not self._in_flight:
-            self._send()
+            self.deliver_next()
+        if not self._acks_in_flight:
+            self._send_deferred_acks()
 
 
-class _RunCallback:
-    """A callback for the result of an acknowledgement or rejection. It also notifies the message's `KeyRun`, so that
-    later messages with its key can proceed.
+class _SequenceSettleCallback:
+    """A callback for the result of an acknowledgement or rejection. It also notifies the message's `SameKeySequence`,
+    so that later messages with its key can proceed.
     """
 
-    __slots__ = ("_callback", "_goes_on", "_run")
+    __slots__ = ("_callback", "_sequence", "_should_deliver_next")
 
-    def __init__(self, run: KeyRun, callback: SettleCallback, *, goes_on: bool) -> None:
-        self._run = run
+    def __init__(self, run: SameKeySequence, callback: SettleCallback, *, goes_on: bool) -> None:
+        self._sequence = run
         self._callback = callback
-        self._goes_on = goes_on
+        self._should_deliver_next = goes_on
 
     def done(self) -> bool:
         return self._callback.done()
 
     def set_result(self, result: SettleResult, /) -> None:
         self._callback.set_result(result)
-        self._run._on_settled(is_done=True, goes_on=self._goes_on)
+        self._sequence._on_settled(is_done=True, goes_on=self._should_deliver_next)
 
     def set_exception(self, error: BaseException, /) -> None:
         self._callback.set_exception(error)
-        self._run._on_settled(is_done=False, goes_on=False)
+        self._sequence._on_settled(is_done=False, goes_on=False)
 
 
 def _out_of_order_error() -> LeaseExpired:

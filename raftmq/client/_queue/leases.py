@@ -83,7 +83,7 @@ class LeasedDelivery:
         return f"{self.topic}/{self.partition}@{self.offset}"
 
 
-class Leases:
+class LeaseRenewer:
     """Tracks and extends the leases (visibility timeouts) of one queue consumer's messages.
 
     ``freed`` is called with the number of messages that no longer count against the prefetch limit. If the application
@@ -93,9 +93,9 @@ class Leases:
 
     def __init__(self, settler: Callable[[int], Settler], freed: Callable[[int], None], lease_ms: int | None) -> None:
         self._settler = settler
-        self._freed = freed
+        self._on_capacity_freed = freed
         self._lease_ms = lease_ms
-        self._held: dict[LeasedDelivery, None] = {}
+        self._held_deliveries: dict[LeasedDelivery, None] = {}
         """The held messages in order of arrival, so that simulated runs are repeatable."""
         self._abandoned: dict[LeasedDelivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
@@ -107,60 +107,60 @@ class Leases:
         """
         self._calls: dict[int, asyncio.Task[None]] = {}
         """The Extend requests in flight, by partition."""
-        self._releases: set[asyncio.Future[SettleResult]] = set()
+        self._pending_releases: set[asyncio.Future[SettleResult]] = set()
         self.on_lost: dict[Callable[[Lease], None], None] = {}
         """Callbacks for each lease that the broker no longer extends, or that could not be extended in time."""
-        self._suspect: LeasedDelivery | None = None
+        self._crash_suspect: LeasedDelivery | None = None
         self.has_no_suspect = asyncio.Event()
-        """Cleared from `admit_suspect` until that message is forgotten."""
+        """Cleared from `admit_crash_suspect` until that message is forgotten."""
         self.has_no_suspect.set()
         self._has_warned = False
         self._is_closed = False
 
-    def admit_suspect(self, delivery: LeasedDelivery) -> bool:
+    def admit_crash_suspect(self, delivery: LeasedDelivery) -> bool:
         """Return whether the worker may keep a suspect. It keeps one at a time, so a crash makes one dead letter."""
-        if self._suspect is not None:
+        if self._crash_suspect is not None:
             return False
-        self._suspect = delivery
+        self._crash_suspect = delivery
         self.has_no_suspect.clear()
         return True
 
     def start_renewing(self, deliveries: Iterable[LeasedDelivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
-        self._held.update(dict.fromkeys(deliveries))
+        self._held_deliveries.update(dict.fromkeys(deliveries))
         lease.ends_by = self._loop.time() + lease.length_ms / 1000
-        self._schedule(lease.renew_at)
+        self._set_timer(lease.renew_at)
 
     def watch(self, delivery: LeasedDelivery) -> None:
         """Set a timer for when the message's lease must be extended or, if it is not extended automatically,
         expires.
         """
         lease = delivery.lease
-        self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.renew_at)
+        self._set_timer(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.renew_at)
 
     def free_capacity(self, deliveries: Iterable[LeasedDelivery]) -> None:
         """Stop counting these messages against the prefetch limit. Their leases are extended until they are
         acknowledged or rejected.
         """
-        held = self._held
+        held = self._held_deliveries
         count = 0
         for delivery in deliveries:
             if delivery.uses_capacity and delivery in held:
                 delivery.uses_capacity = False
                 count += 1
         if count:
-            self._freed(count)
+            self._on_capacity_freed(count)
 
     def forget(self, *deliveries: LeasedDelivery) -> None:
         """Stop tracking these messages and extending their leases, because they are acknowledged, rejected or handed to
         another process.
         """
         self.free_capacity(deliveries)
-        remove = self._held.pop
+        remove = self._held_deliveries.pop
         for delivery in deliveries:
             remove(delivery, None)
-        if self._suspect is not None and self._suspect not in self._held:
-            self._suspect = None
+        if self._crash_suspect is not None and self._crash_suspect not in self._held_deliveries:
+            self._crash_suspect = None
             self.has_no_suspect.set()
 
     def abandon(self, delivery: LeasedDelivery) -> bool:
@@ -169,7 +169,7 @@ class Leases:
         It is released after one lease period, because otherwise this worker would get it again immediately. Returns
         False if it was settled, or the application has set when its lease ends.
         """
-        if self._is_closed or delivery not in self._held:
+        if self._is_closed or delivery not in self._held_deliveries:
             return False
         self.forget(delivery)
         if delivery.lease.is_fixed:
@@ -177,7 +177,7 @@ class Leases:
         delivery.abandoned = self._loop.time()
         self._abandoned[delivery] = None
         if len(self._abandoned) > ABANDONED_MAX:
-            self._release(next(iter(self._abandoned)))
+            self._release_abandoned(next(iter(self._abandoned)))
         return True
 
     async def close(self) -> None:
@@ -192,7 +192,7 @@ class Leases:
 
     # -- extending ---------------------------------------------------------------------------------------------------
 
-    def _schedule(self, due: float) -> None:
+    def _set_timer(self, due: float) -> None:
         if self._is_closed:
             return
         if self._timer is not None:
@@ -200,9 +200,9 @@ class Leases:
                 return
             self._timer.cancel()
         self._timer_due = due = max(due, self._loop.time())
-        self._timer = self._loop.call_at(due, self._run, due)
+        self._timer = self._loop.call_at(due, self._extend_due_leases, due)
 
-    def _run(self, due: float) -> None:
+    def _extend_due_leases(self, due: float) -> None:
         """Extend the leases that are due, and in the same request all other leases in the same partitions.
 
         A message that is settled quickly never needs an extension.
@@ -212,10 +212,10 @@ class Leases:
         for delivery in [*self._abandoned]:
             if now < (delivery.abandoned or 0) + delivery.lease.length_ms / 1000:
                 break
-            self._release(delivery)
+            self._release_abandoned(delivery)
         leases: dict[int, dict[Lease, bytes]] = {}
-        for delivery in [*self._held, *self._abandoned]:
-            if delivery.partition not in self._calls and self._is_kept(delivery, now):
+        for delivery in [*self._held_deliveries, *self._abandoned]:
+            if delivery.partition not in self._calls and self._should_keep_extending(delivery, now):
                 leases.setdefault(delivery.partition, {})[delivery.lease] = delivery.token
         for partition, tokens in leases.items():
             first = min(lease.renew_at for lease in tokens)
@@ -224,9 +224,9 @@ class Leases:
                 call = self._loop.create_task(self._extend(partition, tokens), name="raftmq-queue-extend")
                 self._calls[partition] = call
             else:
-                self._schedule(first)
+                self._set_timer(first)
 
-    def _is_kept(self, delivery: LeasedDelivery, now: float) -> bool:
+    def _should_keep_extending(self, delivery: LeasedDelivery, now: float) -> bool:
         """Return whether to keep extending a message's lease. Stop tracking the message if the lease has expired."""
         lease = delivery.lease
         taken = delivery.taken
@@ -237,7 +237,7 @@ class Leases:
             self.forget(delivery)
             return False
         if is_limited:
-            self._schedule(lease.since + lease.length_ms / 1000)
+            self._set_timer(lease.since + lease.length_ms / 1000)
             return False
         if (now - taken) * 1000 >= LONG_LEASES * lease.length_ms and not delivery.is_logged:
             delivery.is_logged = True
@@ -249,17 +249,17 @@ class Leases:
             )
         return True
 
-    def _release(self, delivery: LeasedDelivery) -> None:
+    def _release_abandoned(self, delivery: LeasedDelivery) -> None:
         """Requeue a message that the application discarded without acknowledging it. If the request fails, the lease
         simply expires.
         """
         del self._abandoned[delivery]
         result = self._settler(delivery.partition).settle(delivery.token, SettleKind.RELEASE, None, "", "", b"")
-        self._releases.add(result)
+        self._pending_releases.add(result)
         result.add_done_callback(self._on_release_done)
 
     def _on_release_done(self, result: asyncio.Future[SettleResult]) -> None:
-        self._releases.discard(result)
+        self._pending_releases.discard(result)
         if not result.cancelled():
             result.exception()  # marks the error as retrieved
 
@@ -290,7 +290,7 @@ class Leases:
             for expiry in expiries:
                 expiry.cancel()
             del self._calls[partition]
-        self._schedule(self._loop.time() + retry_s)
+        self._set_timer(self._loop.time() + retry_s)
 
     def _expire(self, lease: Lease) -> None:
         _log.warning("a lease could not be extended in time, so other workers may have its messages")

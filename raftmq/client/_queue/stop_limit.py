@@ -15,11 +15,11 @@ STOP_S = 8.0
 """The limit of one step. Ending `run` and closing the worker then fit into Kubernetes' default grace period of 30 s."""
 
 
-class StopLimit:
+class ShutdownTimeout:
     def __init__(self) -> None:
         self._calls: dict[asyncio.Timeout, None] = {}
         self._deadline: float | None = None
-        self._blocks = 0
+        self._enforce_depth = 0
 
     async def call(self, response: Awaitable[T]) -> T:
         """Await `response`. Raises Unavailable if a `enforce` block has lasted for STOP_S."""
@@ -34,17 +34,17 @@ class StopLimit:
 
     @contextmanager
     def enforce(self) -> Iterator[None]:
-        if not self._blocks:
-            self._set(asyncio.get_running_loop().time() + STOP_S)
-        self._blocks += 1
+        if not self._enforce_depth:
+            self._set_deadline(asyncio.get_running_loop().time() + STOP_S)
+        self._enforce_depth += 1
         try:
             yield
         finally:
-            self._blocks -= 1
-            if not self._blocks:
-                self._set(None)
+            self._enforce_depth -= 1
+            if not self._enforce_depth:
+                self._set_deadline(None)
 
-    def _set(self, deadline: float | None) -> None:
+    def _set_deadline(self, deadline: float | None) -> None:
         self._deadline = deadline
         for timeout in self._calls:
             if not timeout.expired():

@@ -27,7 +27,7 @@ from typing import Protocol
 
 import structlog
 
-from raftmq.common.tls.pem import CertificateError, is_exposed, read
+from raftmq.common.tls.pem import CertificateError, is_world_readable, read
 from raftmq.errors import PreconditionFailed, Unauthenticated, Unavailable
 
 READ_EVERY_S = 2.0
@@ -79,7 +79,7 @@ def parse_seeds(text: bytes) -> dict[str, bytes]:
     return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in seeds}
 
 
-class Seeds:
+class SeedFileCache:
     """A node's cache of the seed file, which holds the master secrets from which access key secrets are derived.
 
     `file` is None if the cluster has no certificates, and therefore no seed file.
@@ -90,13 +90,13 @@ class Seeds:
         self._clock = clock
         self._seeds: Mapping[str, bytes] = {}
         self._read_at = -math.inf
-        self._reading = asyncio.Lock()
-        self._missed: set[str] = set()
+        self._read_lock = asyncio.Lock()
+        self._logged_missing_seeds: set[str] = set()
         """The missing seeds that were logged already."""
 
     async def by_name(self) -> Mapping[str, bytes]:
         if self._file is not None and self._is_stale():
-            async with self._reading:
+            async with self._read_lock:
                 if self._is_stale():
                     self._seeds = await asyncio.to_thread(self._read, self._file)
                     self._read_at = self._clock()
@@ -123,8 +123,8 @@ class Seeds:
         """Derive a key's secret. Raises Unavailable if this node lacks the seed, since another node may have it."""
         seed = (await self.by_name()).get(key.seed)
         if seed is None:
-            if key.seed not in self._missed:
-                self._missed.add(key.seed)
+            if key.seed not in self._logged_missing_seeds:
+                self._logged_missing_seeds.add(key.seed)
                 _log.warning("the seed of an access key is missing", key=key.key_id, file=str(self._file))
             raise Unavailable(
                 f"this node lacks the seed (master secret) from which access key {key.key_id} is derived: see the "
@@ -141,7 +141,7 @@ class Seeds:
         except CertificateError:
             return {}
         if seeds != self._seeds:
-            self._missed = set()
-            if is_exposed(file):
+            self._logged_missing_seeds = set()
+            if is_world_readable(file):
                 _log.warning("every user of this machine can read the seed of access keys", file=str(file))
         return seeds

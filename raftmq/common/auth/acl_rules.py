@@ -42,7 +42,7 @@ _OWN_TOPIC = "__groups"
 _OWN = "__raftmq"
 
 
-def is_own(name: str) -> bool:
+def is_internal_topic_name(name: str) -> bool:
     """Return whether `name` is reserved for raftmq's internal topics, to which ACL rules do not apply.
 
     Other names may begin with "__" too, as those of some Kafka applications do.
@@ -50,7 +50,7 @@ def is_own(name: str) -> bool:
     return name == _OWN_TOPIC or name.startswith(_OWN)
 
 
-def is_group_name(name: str) -> bool:
+def is_valid_group_name(name: str) -> bool:
     """Return whether `name` is valid for a consumer group.
 
     Kafka clients use arbitrary names, such as "team/billing" or "daily report". Only unprintable characters and "*",
@@ -198,7 +198,9 @@ def all_rules(rules: Rules) -> list[Rule]:
     return sorted(flattened, key=lambda rule: rule.key)
 
 
-def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iterable[UserRules] = ()) -> int:
+def allowed_operations(
+    rules: Rules, user: str, resource: Resource, name: str, granted: Iterable[UserRules] = ()
+) -> int:
     """Return the bitmask of operations that `user` may perform on the resource `name`, according to the ACL `rules`.
 
     The rules in `granted` count like the user's own. The cost depends on the number of distinct prefix lengths, not on

@@ -85,14 +85,16 @@ class AuditLog:
         self._node = node
         self._may_write = may_write
         self._now = now
-        self._second = 0
-        self._denials: dict[str, int] = {}
+        self._current_second = 0
+        self._denials_by_caller: dict[str, int] = {}
         """The number of denials in the current second, by caller."""
-        self._left_out = 0
+        self._suppressed_denials = 0
         self._lines: queue.Queue[logging.LogRecord] = queue.Queue(LINES_MAX)
-        self._file = _File(directory / FILE, maxBytes=FILE_BYTES, backupCount=FILES - 1, encoding="ascii", delay=True)
-        self._listener = QueueListener(self._lines, self._file)
-        self._listener.start()
+        self._file = _AuditFileHandler(
+            directory / FILE, maxBytes=FILE_BYTES, backupCount=FILES - 1, encoding="ascii", delay=True
+        )
+        self._queue_listener = QueueListener(self._lines, self._file)
+        self._queue_listener.start()
 
     def log_change(self, event: AuditEvent) -> None:
         """Log a change to the cluster, or a failed attempt at one."""
@@ -101,17 +103,17 @@ class AuditLog:
     def log_denial(self, event: AuditEvent) -> None:
         """Log a denied request, unless this caller has exceeded its per-second limit of logged denials."""
         second = int(self._now().timestamp())
-        if second != self._second:
-            self._second = second
-            self._denials.clear()
-        name = str(event.caller) if len(self._denials) < CALLERS_MAX else ""
-        self._denials[name] = count = self._denials.get(name, 0) + 1
+        if second != self._current_second:
+            self._current_second = second
+            self._denials_by_caller.clear()
+        name = str(event.caller) if len(self._denials_by_caller) < CALLERS_MAX else ""
+        self._denials_by_caller[name] = count = self._denials_by_caller.get(name, 0) + 1
         if count > DENIALS_PER_S:
-            self._left_out += 1
+            self._suppressed_denials += 1
         else:
             self._write(event)
 
-    def login_failed(self, name: str, address: str) -> None:
+    def log_failed_login(self, name: str, address: str) -> None:
         """Log a failed login: a wrong password for the user `name`, who need not exist, or a wrong request signature.
         The name is empty if the access key is unknown.
         """
@@ -130,7 +132,7 @@ class AuditLog:
 
     def close(self) -> None:
         """Write the queued lines, and close the log. This call blocks."""
-        self._listener.stop()
+        self._queue_listener.stop()
         self._file.close()
 
     def _write(self, event: AuditEvent) -> None:
@@ -147,8 +149,8 @@ class AuditLog:
         }
         if event.reason:
             line["reason"] = event.reason[:REASON_CHARACTERS]
-        if self._left_out:
-            line["refusals_left_out"], self._left_out = self._left_out, 0
+        if self._suppressed_denials:
+            line["refusals_left_out"], self._suppressed_denials = self._suppressed_denials, 0
         record = logging.LogRecord("raftmq.audit", logging.INFO, "", 0, json.dumps(line), None, None)
         try:
             self._lines.put_nowait(record)
@@ -156,7 +158,7 @@ class AuditLog:
             self.dropped += 1
 
 
-class _File(RotatingFileHandler):
+class _AuditFileHandler(RotatingFileHandler):
     """The audit log file. It ignores write errors, so that a full disk does not also flood the node's own log."""
 
     must_reopen = False

@@ -22,11 +22,19 @@ from functools import partial
 from typing import NoReturn, Protocol
 
 from raftmq.common.auth import rabbitmq_passwords
-from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
+from raftmq.common.auth.access_keys import AccessKey, SeedFileCache, UnknownKey
 from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S, TokenVerifier
-from raftmq.common.auth.login_throttle import GuessLimits, network_of
+from raftmq.common.auth.login_throttle import LoginThrottle, network_of
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
-from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy_verifier, is_blank, matches
+from raftmq.common.auth.scram import (
+    MECHANISMS,
+    ScramError,
+    ServerExchange,
+    Verifier,
+    decoy_verifier,
+    is_for_empty_password,
+    matches,
+)
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
 from raftmq.common.auth.token_groups import TokenGroup, stable_id
 from raftmq.common.auth.token_identity import Claims, Identity, Issuer
@@ -51,19 +59,19 @@ class UserDirectory(Protocol):
     @property
     def keys(self) -> Mapping[str, AccessKey]: ...
     def version(self, name: str) -> int: ...
-    def has_ended(self, name: str, expires_s: int) -> bool: ...
+    def has_session_ended(self, name: str, expires_s: int) -> bool: ...
     def verifier(self, name: str, mechanism: str) -> Verifier | None: ...
 
 
 @frozen
-class SignedIn:
+class LoginResult:
     caller: Caller
     token: str
     expires_s: int
     """The expiry time, in seconds since the Unix epoch."""
 
 
-Finish = Callable[[bytes], Awaitable[tuple[bytes, SignedIn]]]
+Finish = Callable[[bytes], Awaitable[tuple[bytes, LoginResult]]]
 """A function that takes the client's proof and returns the server's signature and the session. It raises
 Unauthenticated, Overloaded or InvalidArgument.
 """
@@ -88,7 +96,7 @@ class Authenticator:
         cluster_id: str,
         tokens: TokenVerifier | None = None,
         clock: Callable[[], float] = time.time,
-        seeds: Seeds | None = None,
+        seeds: SeedFileCache | None = None,
         *,
         note_failure: Callable[[str, str], None] | None = None,
         note_rejected_token: Callable[[RaftmqError, str], None] | None = None,
@@ -96,22 +104,22 @@ class Authenticator:
         """Create an authenticator. `users` returns the node's latest users, and `clock` the time in Unix seconds."""
         self._users = users
         self.cluster_id = cluster_id
-        self._tokens = tokens
+        self._token_verifier = tokens
         self._clock = clock
-        self.seeds = seeds or Seeds()
-        self._limits = GuessLimits(time.monotonic)
-        self._key_limits = GuessLimits(time.monotonic)
+        self.seeds = seeds or SeedFileCache()
+        self._password_throttle = LoginThrottle(time.monotonic)
+        self._access_key_throttle = LoginThrottle(time.monotonic)
         self.note_failure: Callable[[str, str], None] = note_failure or (lambda _name, _address: None)
         """Called with the user name and the client's address after each wrong password, for the audit log."""
         self._note_rejected_token = note_rejected_token or (lambda _error, _address: None)
-        self._known: OrderedDict[str, _CachedLogin] = OrderedDict()
-        self._wrong: OrderedDict[str, int] = OrderedDict()
+        self._cached_logins: OrderedDict[str, _CachedLogin] = OrderedDict()
+        self._rejected_passwords: OrderedDict[str, int] = OrderedDict()
         """Rejected passwords, with the version of their user. Repeating one does not count as a guess, because a
         browser or job that keeps sending an old password must not lock out everyone at its address.
         """
         self._signer: SessionSigner | None = None
-        self._hashing = asyncio.Lock()
-        self._key = secrets.token_bytes(32)
+        self._hashing_lock = asyncio.Lock()
+        self._cache_hmac_key = secrets.token_bytes(32)
 
     # -- credentials that come with a call ---------------------------------------------------------------------------
 
@@ -123,13 +131,13 @@ class Authenticator:
         """
         if not is_encrypted and authorization.partition(" ")[0].lower() == "basic":  # even if the password is cached
             raise Unauthenticated("a password is accepted over TLS only: connect with TLS")
-        return self.cached_caller(authorization) or await self._check(authorization, address)
+        return self.cached_caller(authorization) or await self._verify_authorization(authorization, address)
 
     def cached_caller(self, authorization: str) -> Caller | None:
         """Look up an ``authorization`` value in the cache of verified credentials, and return its caller if still
         valid.
         """
-        cached_login = self._known.get(self._name_of(authorization))
+        cached_login = self._cached_logins.get(self._credential_cache_key(authorization))
         if cached_login is None or cached_login.expires_s <= self._clock():
             return None
         users = self._users()
@@ -139,13 +147,13 @@ class Authenticator:
             cached_login.users = users
         return cached_login.caller
 
-    def _name_of(self, authorization: str) -> str:
+    def _credential_cache_key(self, authorization: str) -> str:
         """Return the cache key of a credential. Passwords and long tokens are hashed, so that none stays in memory."""
         if len(authorization) <= CACHE_KEY_BYTES_MAX and authorization[:6].lower() != "basic ":
             return authorization
-        return hmac.digest(self._key, authorization.encode("utf-8", "replace"), "sha256").hex()
+        return hmac.digest(self._cache_hmac_key, authorization.encode("utf-8", "replace"), "sha256").hex()
 
-    async def _check(self, authorization: str, address: str) -> Caller:
+    async def _verify_authorization(self, authorization: str, address: str) -> Caller:
         scheme, _, credential = authorization.partition(" ")
         credential = credential.strip()
         session = None
@@ -157,7 +165,7 @@ class Authenticator:
                 self._check_issuer(session)
                 caller = Caller.user(session.name, session.proven_until_s, self.groups(session.group_ids))
                 expires_s = session.expires_s
-            case "bearer" if self._tokens is not None:
+            case "bearer" if self._token_verifier is not None:
                 identity = await self._verify_token(credential, address)
                 caller = identity.caller
                 expires_s = min(expires_s, identity.expires_s)
@@ -171,16 +179,16 @@ class Authenticator:
                 raise Unauthenticated("'authorization' must begin with 'Bearer' or 'Basic'")
         if not caller.name:
             raise Unauthenticated("the token does not contain a valid user name")
-        self._known[self._name_of(authorization)] = _CachedLogin(caller, expires_s, session, users)
-        if len(self._known) > REMEMBERED:
-            self._known.popitem(last=False)
+        self._cached_logins[self._credential_cache_key(authorization)] = _CachedLogin(caller, expires_s, session, users)
+        if len(self._cached_logins) > REMEMBERED:
+            self._cached_logins.popitem(last=False)
         return caller
 
     async def _verify_token(self, token: str, address: str) -> Identity:
-        if self._tokens is None:
+        if self._token_verifier is None:
             raise Unauthenticated("no token issuers are configured")
         try:
-            return await self._tokens.verify(token)
+            return await self._token_verifier.verify(token)
         except Unauthenticated as error:
             self._note_rejected_token(error, address)
             raise
@@ -209,13 +217,13 @@ class Authenticator:
         `session` does not check this, because the controller must be able to revoke a session that only other nodes
         accept, as happens while an issuer is added to one node after another.
         """
-        issuer_ids = () if self._tokens is None else self._tokens.issuer_ids
+        issuer_ids = () if self._token_verifier is None else self._token_verifier.issuer_ids
         if session.kind is SessionKind.OPENID and session.issuer_id not in issuer_ids:
             raise Unauthenticated("the session comes from an issuer that this node does not accept: sign in again")
 
     def groups(self, ids: Iterable[int]) -> frozenset[TokenGroup]:
         """Return the groups that a session or a forwarded call names, without those that have no roles on this node."""
-        groups_by_id = {} if self._tokens is None else self._tokens.groups
+        groups_by_id = {} if self._token_verifier is None else self._token_verifier.groups
         return frozenset(groups_by_id[group_id] for group_id in ids if group_id in groups_by_id)
 
     async def _authenticate_password(self, credential: str, address: str) -> Caller:
@@ -226,24 +234,24 @@ class Authenticator:
         if not colon:
             raise Unauthenticated("'Basic' must be followed by NAME:PASSWORD in base64")
         version = self._users().version(name)
-        shown = self._name_of(f"Basic {credential}")
-        if self._wrong.get(shown) == version:
+        shown = self._credential_cache_key(f"Basic {credential}")
+        if self._rejected_passwords.get(shown) == version:
             self.note_failure(name, address)
             raise Unauthenticated(WRONG)
-        self._limits.check(name, address)
+        self._password_throttle.check(name, address)
         # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
-        async with self._hashing:
-            self._limits.check(name, address)
+        async with self._hashing_lock:
+            self._password_throttle.check(name, address)
             is_empty = not password.rstrip("\0")  # HMAC pads its key with zero bytes, so they do not change the hash
-            if is_empty or not await asyncio.to_thread(self._password_check(name), password):
-                self._wrong[shown] = version
-                if len(self._wrong) > REMEMBERED:
-                    self._wrong.popitem(last=False)
+            if is_empty or not await asyncio.to_thread(self._make_password_checker(name), password):
+                self._rejected_passwords[shown] = version
+                if len(self._rejected_passwords) > REMEMBERED:
+                    self._rejected_passwords.popitem(last=False)
                 self._reject_login(name, address)
-        self._limits.note_success(name, address)
+        self._password_throttle.note_success(name, address)
         return Caller.user(name)
 
-    def _password_check(self, name: str) -> Callable[[str], bool]:
+    def _make_password_checker(self, name: str) -> Callable[[str], bool]:
         """Return a function that verifies a password of the user `name`. It takes equally long for an unknown user, so
         that timing does not reveal which users exist.
         """
@@ -253,11 +261,11 @@ class Authenticator:
         mechanism = next(
             (mechanism for mechanism in MECHANISMS if self._users().verifier(name, mechanism)), next(iter(MECHANISMS))
         )
-        return partial(matches, self._verifier(name, mechanism))
+        return partial(matches, self._verifier_or_decoy(name, mechanism))
 
     # -- access keys -------------------------------------------------------------------------------------------------
 
-    async def by_access_key(self, key_id: str, address: str, is_signed_by: Callable[[str], bool]) -> Caller:
+    async def authenticate_access_key(self, key_id: str, address: str, is_signed_by: Callable[[str], bool]) -> Caller:
         """Authenticate the user of an access key.
 
         `is_signed_by` returns whether a given secret signed the request. Raises UnknownKey, Unauthenticated, Overloaded
@@ -273,12 +281,12 @@ class Authenticator:
             self.note_failure("", address)  # omit the id, which may be a misplaced secret
             raise UnknownKey("there is no access key with this id: it may have been revoked")
         source = f"{key_id} {network_of(address)}"
-        self._key_limits.check(key_id, source)
+        self._access_key_throttle.check(key_id, source)
         if not is_signed_by(secret):
-            self._key_limits.failed(key_id, source)
+            self._access_key_throttle.failed(key_id, source)
             self.note_failure(key.user, address)
             raise Unauthenticated("the signature does not match the request and the access key's secret")
-        self._key_limits.note_success(key_id, source)
+        self._access_key_throttle.note_success(key_id, source)
         return Caller.user(key.user, 0)
 
     # -- logins ------------------------------------------------------------------------------------------------------
@@ -292,59 +300,61 @@ class Authenticator:
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
         version = self._users().version(exchange.user)
-        verifier = self._verifier(exchange.user, mechanism)
+        verifier = self._verifier_or_decoy(exchange.user, mechanism)
         return exchange.challenge(verifier), partial(self._finish, exchange, verifier, version, address)
 
     async def _finish(
         self, exchange: ServerExchange, verifier: Verifier, version: int, address: str, proof: bytes
-    ) -> tuple[bytes, SignedIn]:
-        self._limits.check(exchange.user, address)
+    ) -> tuple[bytes, LoginResult]:
+        self._password_throttle.check(exchange.user, address)
         try:
             signature = exchange.finish(proof)
         except ScramError as error:
             raise InvalidArgument(str(error), field="data") from None
-        if signature is None or await asyncio.to_thread(is_blank, verifier):
+        if signature is None or await asyncio.to_thread(is_for_empty_password, verifier):
             self._reject_login(exchange.user, address)
-        self._limits.note_success(exchange.user, address)
+        self._password_throttle.note_success(exchange.user, address)
         return signature, self.sign_in(SessionKind.PASSWORD, exchange.user, version)
 
-    def _verifier(self, name: str, mechanism: str) -> Verifier:
+    def _verifier_or_decoy(self, name: str, mechanism: str) -> Verifier:
         users = self._users()
         secret = users.secret or self.cluster_id.encode()  # without a secret there are no users to hide
         return users.verifier(name, mechanism) or decoy_verifier(mechanism, name, secret)
 
     def sign_in(
         self, kind: SessionKind, name: str, version: int = 0, until_s: int = 2**62, lifetime_s: int = LIFETIME_S
-    ) -> SignedIn:
+    ) -> LoginResult:
         """Issue a session token for an authenticated user. It expires after `lifetime_s`, or at `until_s` if that is
         earlier.
         """
         if not Caller.user(name).name:
             raise Unauthenticated(NO_USER_IN_CERTIFICATE)
         expires_s = min(int(self._clock()) + lifetime_s, until_s)
-        return self._issue(Caller.user(name), Session(kind, name, version, expires_s))
+        return self._issue_session_token(Caller.user(name), Session(kind, name, version, expires_s))
 
-    def _issue(self, caller: Caller, session: Session) -> SignedIn:
+    def _issue_session_token(self, caller: Caller, session: Session) -> LoginResult:
         users = self._users()
-        while users.has_ended(session.name, session.expires_s):
+        while users.has_session_ended(session.name, session.expires_s):
             # A login in the same second as a logout gets another session.
             session = replace(session, expires_s=session.expires_s + 1)
-        return SignedIn(caller, self._session_signer(users).sign(session), session.expires_s)
+        return LoginResult(caller, self._session_signer(users).sign(session), session.expires_s)
 
     async def verify_id_token(self, token: str, issuer: Issuer, client_id: str, nonce: str) -> Claims:
         """Return the claims of an OpenID provider's ID token. Raises Unauthenticated or Unavailable."""
-        assert self._tokens is not None, "logins begin only at configured issuers"
-        return await self._tokens.verify_id_token(token, issuer, client_id, nonce)
+        assert self._token_verifier is not None, "logins begin only at configured issuers"
+        return await self._token_verifier.verify_id_token(token, issuer, client_id, nonce)
 
-    def sign_in_by_openid(self, caller: Caller, issuer: str, lifetime_s: int) -> SignedIn:
+    def sign_in_by_openid(self, caller: Caller, issuer: str, lifetime_s: int) -> LoginResult:
         """Issue a session token that keeps the groups of a caller who has logged in at `issuer`."""
         expires_s = int(self._clock()) + lifetime_s
         group_ids = tuple(sorted(group.id for group in caller.groups))
-        return self._issue(caller, Session(SessionKind.OPENID, caller.name, 0, expires_s, stable_id(issuer), group_ids))
+        return self._issue_session_token(
+            caller, Session(SessionKind.OPENID, caller.name, 0, expires_s, stable_id(issuer), group_ids)
+        )
 
     async def sign_in_by_password(
         self, credential: bytes, address: str, *, is_encrypted: bool, lifetime_s: int = LIFETIME_S
-    ) -> SignedIn:
+    ) -> LoginResult:
         """Verify a ``NAME:PASSWORD`` credential, and issue a session token.
 
         Raises Unauthenticated if it is wrong, and the other errors of `identify`.
@@ -355,11 +365,11 @@ class Authenticator:
         return self.sign_in(SessionKind.PASSWORD, caller.name, users.version(caller.name), lifetime_s=lifetime_s)
 
     @property
-    def accepts_tokens(self) -> bool:
+    def has_token_issuers(self) -> bool:
         """Whether an issuer of JSON Web Tokens is configured."""
-        return self._tokens is not None
+        return self._token_verifier is not None
 
-    async def sign_in_by_token(self, token: str, claimed_name: str = "", address: str = "") -> SignedIn:
+    async def sign_in_by_token(self, token: str, claimed_name: str = "", address: str = "") -> LoginResult:
         """Authenticate a connection by a JSON Web Token, which then serves as its session until it expires.
 
         Raises Unauthenticated, also if `claimed_name` is given and is not the token's user.
@@ -369,9 +379,9 @@ class Authenticator:
         if claimed_name not in ("", caller.name):
             raise Unauthenticated("signing in on behalf of another user is not supported")
         is_overdue = identity.expires_s <= self._clock()  # it was accepted only because clocks may differ
-        return SignedIn(caller, token, identity.expires_s + (CLOCK_SKEW_S if is_overdue else 0))
+        return LoginResult(caller, token, identity.expires_s + (CLOCK_SKEW_S if is_overdue else 0))
 
-    def remaining_ms(self, signed_in: SignedIn) -> int:
+    def remaining_ms(self, signed_in: LoginResult) -> int:
         """Return the time until a login expires. It is at least 1, because Kafka's clients take 0 for no limit."""
         return max(1, int((signed_in.expires_s - self._clock()) * 1000))
 
@@ -383,7 +393,7 @@ class Authenticator:
         return self._signer
 
     def _reject_login(self, name: str, address: str) -> NoReturn:
-        self._limits.failed(name, address)
+        self._password_throttle.failed(name, address)
         self.note_failure(name, address)
         raise Unauthenticated(WRONG)
 
@@ -393,7 +403,7 @@ def is_session_revoked(session: Session, users: UserDirectory) -> bool:
 
     If this node's metadata is older than the login, the session is trusted on the strength of its signature.
     """
-    if users.has_ended(session.name, session.expires_s):
+    if users.has_session_ended(session.name, session.expires_s):
         return True
     is_bound = session.kind is SessionKind.PASSWORD and session.version <= users.newest_version
     return is_bound and users.version(session.name) != session.version

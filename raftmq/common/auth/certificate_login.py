@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from raftmq.common.auth.jwt_tokens import USABLE, algorithms_of, claims_of
-from raftmq.common.auth.principals import AlternativeNameKind, certified_name
+from raftmq.common.auth.jwt_tokens import USABLE, algorithms_of, verified_claims
+from raftmq.common.auth.principals import AlternativeNameKind, certificate_user_name
 from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.common.tls.certificate_watch import CertificateWatch
 from raftmq.common.tls.certificates import subject_names
@@ -69,9 +69,9 @@ def check_assertion(
         if not isinstance(listed, list) or not 0 < len(listed) <= CHAIN_MAX:
             raise Unauthenticated("the signed login token (JWT) has no certificate in its 'x5c' header")
         chain = [x509.load_der_x509_certificate(base64.b64decode(text, validate=True)) for text in listed]
-        _verify(chain, roots)
+        _verify_client_chain(chain, roots)
         key = chain[0].public_key()
-        content = claims_of(data, key, algorithms_of(key), AUDIENCE, ("exp", "aud", "nonce"))
+        content = verified_claims(data, key, algorithms_of(key), AUDIENCE, ("exp", "aud", "nonce"))
     except verification.VerificationError:
         raise Unauthenticated(_NO_MATCH) from None
     except (jwt.PyJWTError, ValueError, TypeError, RecursionError) as error:
@@ -80,13 +80,13 @@ def check_assertion(
         raise Unauthenticated(
             "the token (JWT) of the certificate login was signed for a different challenge: start the login again"
         )
-    user = certified_name(*subject_names(chain[0]), user_name_from)
+    user = certificate_user_name(*subject_names(chain[0]), user_name_from)
     if watch is not None:
         watch.note_pem(user, chain[0].public_bytes(Encoding.PEM))
     return user, int(chain[0].not_valid_after_utc.timestamp())
 
 
-def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
+def _verify_client_chain(chain: list[x509.Certificate], roots: bytes) -> None:
     """Raise VerificationError unless the first certificate is a client certificate that chains to one of `roots`."""
     trusted = verification.Store(x509.load_pem_x509_certificates(roots))
     # A client certificate need not have subject alternative names, although the default policy requires them.

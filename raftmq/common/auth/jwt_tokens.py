@@ -52,7 +52,7 @@ _log = structlog.get_logger(__name__)
 
 
 @frozen
-class _Key:
+class _VerificationKey:
     id: str
     """The key id, which the token's ``kid`` must match. A key with an empty id is tried for every token."""
     key: Any
@@ -61,14 +61,14 @@ class _Key:
 
 
 @dataclass(slots=True)
-class _Keys:
-    found: tuple[_Key, ...] = ()
+class _CachedKeySet:
+    found: tuple[_VerificationKey, ...] = ()
     read_at: float = -KEEP_S
     tried_at: float = -RETRY_S
     problem: str = ""
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def matching_keys(self, key_id: str) -> list[_Key]:
+    def matching_keys(self, key_id: str) -> list[_VerificationKey]:
         return [key for key in self.found if not key_id or not key.id or key.id == key_id]
 
 
@@ -79,7 +79,7 @@ class TokenVerifier:
 
     def __init__(self, issuers: Iterable[Issuer], clock: Callable[[], float] = time.monotonic) -> None:
         self._issuers = tuple(issuers)
-        self._keys = {issuer.keys: _Keys() for issuer in self._issuers}
+        self._key_sets_by_source = {issuer.keys: _CachedKeySet() for issuer in self._issuers}
         self._clock = clock
         self.issuer_ids = frozenset(stable_id(issuer.issuer) for issuer in self._issuers)
         self.groups = {group.id: group for issuer in self._issuers for group in issuer.groups.values()}
@@ -92,7 +92,7 @@ class TokenVerifier:
         cannot be loaded.
         """
         check_token_size(token)
-        header, unverified = _parse(token)
+        header, unverified = _parse_unverified(token)
         entries = [issuer for issuer in self._issuers if issuer.issuer == unverified.get("iss")]
         if not entries:
             raise Unauthenticated("the token's issuer is not one that this cluster accepts")
@@ -101,7 +101,7 @@ class TokenVerifier:
         identity = identity_of(
             _verify_claims(token, issuer, issuer.audience, await self._candidate_keys(issuer, header)), issuer
         )
-        log_warning(identity, issuer)
+        warn_if_groups_unknown(identity, issuer)
         return identity
 
     async def verify_id_token(self, token: str, issuer: Issuer, client_id: str, nonce: str) -> Claims:
@@ -109,7 +109,7 @@ class TokenVerifier:
 
         Its audience is the client, not the cluster. Raises the same errors as `verify`.
         """
-        header, unverified = _parse(token)
+        header, unverified = _parse_unverified(token)
         if unverified.get("iss") != issuer.issuer:
             raise Unauthenticated("the ID token comes from another issuer than the login")
         claims = _verify_claims(token, issuer, client_id, await self._candidate_keys(issuer, header))
@@ -119,17 +119,17 @@ class TokenVerifier:
             raise Unauthenticated("the ID token belongs to another login")
         return claims
 
-    async def _candidate_keys(self, issuer: Issuer, header: Claims) -> list[_Key]:
+    async def _candidate_keys(self, issuer: Issuer, header: Claims) -> list[_VerificationKey]:
         """Return the issuer's keys that may have signed a token with this header."""
-        keys = self._keys[issuer.keys]
+        keys = self._key_sets_by_source[issuer.keys]
         key_id = str(header.get("kid", ""))
         if not keys.matching_keys(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
-            await self._read_again(issuer, keys)
+            await self._reload_keys(issuer, keys)
         if not keys.found or (keys.problem and not keys.matching_keys(key_id)):
             raise Unavailable(f"the keys of the token's issuer cannot be read: {keys.problem}")
         return [key for key in keys.matching_keys(key_id) if header.get("alg") in key.algorithms]
 
-    async def _read_again(self, issuer: Issuer, keys: _Keys) -> None:
+    async def _reload_keys(self, issuer: Issuer, keys: _CachedKeySet) -> None:
         async with keys.reading:  # several tokens may wait for the same keys
             if self._clock() - keys.tried_at < RETRY_S:
                 return
@@ -144,12 +144,12 @@ class TokenVerifier:
                 keys.problem = ""
 
 
-def log_warning(identity: Identity, issuer: Issuer) -> None:
+def warn_if_groups_unknown(identity: Identity, issuer: Issuer) -> None:
     if identity.warning:
         _log.warning("groups of a user are unknown", user=identity.name, issuer=issuer.issuer, reason=identity.warning)
 
 
-def _parse(token: str) -> tuple[Claims, Claims]:
+def _parse_unverified(token: str) -> tuple[Claims, Claims]:
     """Return the header and the claims of a token, without verifying it."""
     import jwt  # slow to import, and needed only where issuers are configured
 
@@ -159,12 +159,14 @@ def _parse(token: str) -> tuple[Claims, Claims]:
         raise Unauthenticated("the token is neither a session of this cluster nor a JSON web token") from None
 
 
-def _verify_claims(token: str, issuer: Issuer, audience: str, keys: Iterable[_Key]) -> dict[str, Any]:
+def _verify_claims(token: str, issuer: Issuer, audience: str, keys: Iterable[_VerificationKey]) -> dict[str, Any]:
     import jwt
 
     for key in keys:
         try:
-            return claims_of(token, key.key, key.algorithms, audience, ("exp", "iss", "aud"), issuer=issuer.issuer)
+            return verified_claims(
+                token, key.key, key.algorithms, audience, ("exp", "iss", "aud"), issuer=issuer.issuer
+            )
         except jwt.InvalidSignatureError:
             continue
         except jwt.ExpiredSignatureError:
@@ -176,7 +178,7 @@ def _verify_claims(token: str, issuer: Issuer, audience: str, keys: Iterable[_Ke
     raise Unauthenticated("the token is not signed by a key of its issuer")
 
 
-def claims_of(
+def verified_claims(
     token: str | bytes, key: Any, algorithms: Sequence[str], audience: str, needed: Sequence[str], **expected: str
 ) -> dict[str, Any]:
     """Verify that `key` signed a token for `audience` and that it is valid now, and return its claims.
@@ -185,7 +187,7 @@ def claims_of(
     """
     import jwt
 
-    _teach_new_names()
+    _register_ed25519_algorithm()
     if (algorithm := jwt.get_unverified_header(token).get("alg", "")) not in algorithms:
         raise jwt.InvalidAlgorithmError("The specified alg value is not allowed")
     # `nbf` says when a token becomes valid, whereas `iat` only says when it was issued (RFC 7519, section 4.1).
@@ -197,7 +199,7 @@ def claims_of(
 
 
 @cache
-def _teach_new_names() -> None:
+def _register_ed25519_algorithm() -> None:
     """Register the RFC 9864 name for Ed25519 signatures with PyJWT, which knows only the name that it replaced."""
     import jwt
     from jwt.algorithms import OKPAlgorithm
@@ -206,9 +208,9 @@ def _teach_new_names() -> None:
         jwt.register_algorithm("Ed25519", OKPAlgorithm())
 
 
-def read_keys(source: str | Path) -> tuple[_Key, ...]:
+def read_keys(source: str | Path) -> tuple[_VerificationKey, ...]:
     """Read the public keys in a file or at an https URL. This blocks. Raises OSError or ValueError."""
-    data = _fetch(source) if isinstance(source, str) else read_secret_file(source, "replace").encode()
+    data = _download_keys(source) if isinstance(source, str) else read_secret_file(source, "replace").encode()
     if len(data) > KEYS_BYTES_MAX:
         raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes, which is too large for a key file")
     data = data.removeprefix(BOM_UTF8)
@@ -218,7 +220,7 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
     return tuple(keys[:KEYS_MAX])
 
 
-def _fetch(address: str) -> bytes:
+def _download_keys(address: str) -> bytes:
     import urllib.error
     import urllib.request
 
@@ -245,7 +247,7 @@ def _fetch(address: str) -> bytes:
         raise OSError(f"{address} answers with status {error.code}{hint}") from None
 
 
-def _parse_pem_keys(data: bytes) -> list[_Key]:
+def _parse_pem_keys(data: bytes) -> list[_VerificationKey]:
     """Parse a sequence of PEM public keys and certificates."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
@@ -260,11 +262,11 @@ def _parse_pem_keys(data: bytes) -> list[_Key]:
             key = load_pem_public_key(pem)
         else:
             raise ValueError(f"a key file must contain public keys or certificates, not '{label}'")
-        keys.append(_Key("", key, algorithms_of(key)))
+        keys.append(_VerificationKey("", key, algorithms_of(key)))
     return [key for key in keys if key.algorithms]
 
 
-def _parse_key_set(data: bytes) -> list[_Key]:
+def _parse_key_set(data: bytes) -> list[_VerificationKey]:
     """Parse a JSON web key set (RFC 7517), skipping the keys that this version cannot use."""
     import jwt
 
@@ -284,7 +286,7 @@ def _parse_key_set(data: bytes) -> list[_Key]:
         if named := item.get("alg"):
             same = _ED25519 if named in _ED25519 else (named,)
             algorithms = tuple(name for name in algorithms if name in same)
-        keys.append(_Key(str(item.get("kid", "")), key, algorithms))
+        keys.append(_VerificationKey(str(item.get("kid", "")), key, algorithms))
     return [key for key in keys if key.algorithms]
 
 

@@ -24,39 +24,39 @@ KEPT = 10_000
 """The number of addresses, users and pairs of both that are tracked. The least recently used are evicted."""
 
 
-class _Allowance:
+class _FailureRateLimiter:
     """A leaky-bucket rate limiter for failed logins, with one bucket per key, such as a user or an address."""
 
     def __init__(self, at_once: int, per_s: float) -> None:
-        self._at_once = at_once
-        self._per_s = per_s
-        self._spent: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
+        self._burst = at_once
+        self._refill_per_s = per_s
+        self._failures_by_key: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
         """The failures that still count against each allowance, and when they were last updated."""
 
     def wait_s(self, key: Hashable, now: float) -> float:
         """Return the seconds until the rate limit allows another failed login for `key`, or 0 if it allows one now."""
-        return max(0.0, (self._unrefilled_count(key, now) - self._at_once + 1) / self._per_s)
+        return max(0.0, (self._unrefilled_count(key, now) - self._burst + 1) / self._refill_per_s)
 
     def spend(self, key: Hashable, now: float) -> None:
-        self._spent[key] = self._unrefilled_count(key, now) + 1, now
-        self._spent.move_to_end(key)
-        if len(self._spent) > KEPT:
-            self._spent.popitem(last=False)
+        self._failures_by_key[key] = self._unrefilled_count(key, now) + 1, now
+        self._failures_by_key.move_to_end(key)
+        if len(self._failures_by_key) > KEPT:
+            self._failures_by_key.popitem(last=False)
 
     def _unrefilled_count(self, key: Hashable, now: float) -> float:
-        spent, at = self._spent.get(key, (0.0, now))
-        return max(0.0, spent - (now - at) * self._per_s)
+        spent, at = self._failures_by_key.get(key, (0.0, now))
+        return max(0.0, spent - (now - at) * self._refill_per_s)
 
 
-class GuessLimits:
+class LoginThrottle:
     """Limits failed logins by address and by user. `now` returns monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._of_address = _Allowance(10, 0.2)
-        self._of_user = _Allowance(50, 2.0)
-        self._of_known = _Allowance(10, 0.2)
-        self._known: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._address_limiter = _FailureRateLimiter(10, 0.2)
+        self._user_limiter = _FailureRateLimiter(50, 2.0)
+        self._known_login_limiter = _FailureRateLimiter(10, 0.2)
+        self._known_user_networks: OrderedDict[tuple[str, str], None] = OrderedDict()
         """The pairs of a user and a network from which that user has logged in."""
 
     def check(self, user: str, address: str) -> None:
@@ -66,10 +66,10 @@ class GuessLimits:
         """
         now = self._now()
         network = network_of(address)
-        if (user, network) in self._known:
-            wait_s = self._of_known.wait_s((user, network), now)
+        if (user, network) in self._known_user_networks:
+            wait_s = self._known_login_limiter.wait_s((user, network), now)
         else:
-            wait_s = max(self._of_address.wait_s(network, now), self._of_user.wait_s(user, now))
+            wait_s = max(self._address_limiter.wait_s(network, now), self._user_limiter.wait_s(user, now))
         if wait_s > 0:
             raise Overloaded(
                 f"too many failed logins: try again in {math.ceil(wait_s)} s",
@@ -80,18 +80,18 @@ class GuessLimits:
         """Record a login with a wrong password or an unknown user."""
         now = self._now()
         network = network_of(address)
-        if (user, network) in self._known:
-            self._of_known.spend((user, network), now)
+        if (user, network) in self._known_user_networks:
+            self._known_login_limiter.spend((user, network), now)
         else:
-            self._of_address.spend(network, now)
-            self._of_user.spend(user, now)
+            self._address_limiter.spend(network, now)
+            self._user_limiter.spend(user, now)
 
     def note_success(self, user: str, address: str) -> None:
         login = user, network_of(address)
-        self._known[login] = None
-        self._known.move_to_end(login)
-        if len(self._known) > KEPT:
-            self._known.popitem(last=False)
+        self._known_user_networks[login] = None
+        self._known_user_networks.move_to_end(login)
+        if len(self._known_user_networks) > KEPT:
+            self._known_user_networks.popitem(last=False)
 
 
 @lru_cache(KEPT)

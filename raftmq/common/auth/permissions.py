@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 
-from raftmq.common.auth.acl_rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rule, Rules, is_own, rights
+from raftmq.common.auth.acl_rules import (
+    ALL_OPERATIONS,
+    EVERYONE,
+    Operation,
+    Resource,
+    Rule,
+    Rules,
+    allowed_operations,
+    is_internal_topic_name,
+)
 from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.auth.token_groups import TokenGroup
 from raftmq.common.virtual_hosts import VirtualHost
@@ -35,43 +44,45 @@ class Permissions:
         """Create the checker. The users in `administrators` may do everything, regardless of the rules."""
         self.administrators = frozenset(administrators)
         self._rules = rules
-        self._decided_by: Rules | None = None
+        self._rules_at_cache_time: Rules | None = None
         self._decisions: dict[_Question, int] = {}
-        self._seen: set[_Question] = set()
+        self._previously_visible: set[_Question] = set()
         """The resources that users could describe under earlier rules."""
 
-    def rights(self, caller: Caller, resource: Resource, name: str) -> int:
+    def allowed_operations(self, caller: Caller, resource: Resource, name: str) -> int:
         """Return the bitmask of operations that `caller` may perform on `name`.
 
         Only the name matters. Whether the resource exists affects neither the result nor the time taken.
         """
         if caller.kind is not CallerKind.USER or caller.name in self.administrators:
-            return self._decide({}, caller, resource, name)
+            return self._compute_allowed_operations({}, caller, resource, name)
         name = name[:NAME_CHARACTERS]
         rules = self._rules()
-        if rules is not self._decided_by:
-            self._decided_by = rules
-            if len(self._seen) >= DECISIONS_MAX:
-                self._seen.clear()
-            self._seen.update(cached_key for cached_key, allowed in self._decisions.items() if allowed & _DESCRIBE)
+        if rules is not self._rules_at_cache_time:
+            self._rules_at_cache_time = rules
+            if len(self._previously_visible) >= DECISIONS_MAX:
+                self._previously_visible.clear()
+            self._previously_visible.update(
+                cached_key for cached_key, allowed in self._decisions.items() if allowed & _DESCRIBE
+            )
             self._decisions.clear()
         key = (caller.name, caller.groups, resource, name)
         decision = self._decisions.get(key)
         if decision is None:
             if len(self._decisions) >= DECISIONS_MAX:
                 self._decisions.clear()
-            decision = self._decisions[key] = self._decide(rules, caller, resource, name)
+            decision = self._decisions[key] = self._compute_allowed_operations(rules, caller, resource, name)
         return decision
 
-    def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
+    def was_recently_visible(self, caller: Caller, resource: Resource, name: str) -> bool:
         """Return whether `caller` already knows that the resource exists, because it was recently allowed to describe
         it.
 
         If so, an access-denied error reveals nothing new.
         """
-        return (caller.name, caller.groups, resource, name[:NAME_CHARACTERS]) in self._seen
+        return (caller.name, caller.groups, resource, name[:NAME_CHARACTERS]) in self._previously_visible
 
-    def may_with_any(
+    def is_allowed_on_any(
         self, caller: Caller, resource: Resource, operation: Operation, vhost: VirtualHost | None = None
     ) -> bool:
         """Return whether an ACL allows `caller` to perform `operation` on at least one resource of this type.
@@ -89,7 +100,7 @@ class Permissions:
             for rule in self._rules_of(caller)
         )
 
-    def may_use(self, caller: Caller, vhost: VirtualHost) -> bool:
+    def may_use_vhost(self, caller: Caller, vhost: VirtualHost) -> bool:
         """Return whether `caller` may connect to an AMQP virtual host.
 
         Everyone may connect to "/". Any other virtual host requires an ACL that allows the caller something in it.
@@ -104,13 +115,16 @@ class Permissions:
 
     def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
         """Return whether `caller` may describe the resource. It is meant for listings, and bypasses the cache."""
-        return bool(self._decide(self._rules(), caller, resource, name) & _DESCRIBE)
+        return bool(self._compute_allowed_operations(self._rules(), caller, resource, name) & _DESCRIBE)
 
-    def _decide(self, rules: Rules, caller: Caller, resource: Resource, name: str) -> int:
+    def _compute_allowed_operations(self, rules: Rules, caller: Caller, resource: Resource, name: str) -> int:
         if caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return ALL_OPERATIONS
         if caller.kind is not CallerKind.USER:
             return 0
-        if resource is Resource.TOPIC and is_own(name):
-            return rights(rules, caller.name, Resource.CLUSTER, "", caller.group_rules) & Operation.DESCRIBE.value
-        return rights(rules, caller.name, resource, name, caller.group_rules)
+        if resource is Resource.TOPIC and is_internal_topic_name(name):
+            return (
+                allowed_operations(rules, caller.name, Resource.CLUSTER, "", caller.group_rules)
+                & Operation.DESCRIBE.value
+            )
+        return allowed_operations(rules, caller.name, resource, name, caller.group_rules)

@@ -86,10 +86,10 @@ def caller_from_certificate(
         return ANONYMOUS
     names = (value for part in certificate.get("subject", ()) for name, value in part if name == "commonName")
     alternatives = ((kind.lower(), name) for kind, name in certificate.get("subjectAltName", ()))
-    return Caller.authenticated(certified_name(next(names, None), alternatives, user_name_from))
+    return Caller.authenticated(certificate_user_name(next(names, None), alternatives, user_name_from))
 
 
-def certified_name(
+def certificate_user_name(
     common_name: str | None, alternatives: Iterable[tuple[str, str]], user_name_from: AlternativeNameKind | None
 ) -> str:
     """Return the user name in a trusted certificate, or "" if it has none. `alternatives` are pairs of kind and name.
@@ -117,7 +117,7 @@ def user_name_problem(name: str) -> str:
     return ""
 
 
-def foreign_name_problem(name: str) -> str:
+def kafka_principal_hint(name: str) -> str:
     """Return what to write instead if `name` is how Kafka spells a principal, and otherwise "".
 
     No certificate, password or access key has such a user, so a rule or a quota for it would silently do nothing.

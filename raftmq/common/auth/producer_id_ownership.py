@@ -36,7 +36,7 @@ class ProducerOwners:
         """
         self._secret = secret
         self._ensure_secret = ensure_secret
-        self._mark = lru_cache(MARKS_MAX)(self._make_mark)
+        self._cached_owner_tag = lru_cache(MARKS_MAX)(self._compute_owner_tag)
 
     async def tag_with_owner(self, caller: Caller, first: int) -> int:
         """Tag the producer id `first` in its high bits as belonging to `caller`, and return the tagged id.
@@ -51,7 +51,7 @@ class ProducerOwners:
                 await self._ensure_secret(TIMEOUT_MS)
             except ClusterTooOld:
                 return first
-        return self._mark(caller.name) << NUMBER_BITS | first
+        return self._cached_owner_tag(caller.name) << NUMBER_BITS | first
 
     def check(self, caller: Caller, producer_id: int, field: str) -> None:
         """Raise PermissionDenied if the producer id belongs to another user, or NotReady if this node cannot check it
@@ -63,9 +63,9 @@ class ProducerOwners:
                     "this node cannot check who owns a producer id until it receives the cluster's secret from the "
                     "controller"
                 )
-            if mark != self._mark(caller.name):
+            if mark != self._cached_owner_tag(caller.name):
                 raise PermissionDenied(f"producer id {producer_id} does not belong to {caller}", field=field)
 
-    def _make_mark(self, name: str) -> int:
+    def _compute_owner_tag(self, name: str) -> int:
         digest = hmac.digest(self._secret(), b"producer ids " + name.encode(), "sha256")
         return int.from_bytes(digest[:8], "big") % ((1 << MARK_BITS) - 1) + 1

@@ -39,14 +39,14 @@ def make_verifiers(algorithm: str, password_hash: bytes) -> tuple[Verifier, ...]
 
 def matches(verifier: Verifier, password: str) -> bool:
     """Return whether `password` matches an imported verifier. This takes some milliseconds by design."""
-    digest = _digest(MECHANISMS[verifier.mechanism], verifier.salt, password)
+    digest = _salted_password_hash(MECHANISMS[verifier.mechanism], verifier.salt, password)
     return scram.matches(replace(verifier, mechanism=_SCRAM), digest.hex())
 
 
 def is_hash_of(algorithm: str, password_hash: bytes, password: str) -> bool:
     """Return whether a decoded RabbitMQ ``password_hash`` is the hash of `password`, which is publicly known."""
-    return password_hash[SALT_BYTES:] == _digest(algorithm, password_hash, password)
+    return password_hash[SALT_BYTES:] == _salted_password_hash(algorithm, password_hash, password)
 
 
-def _digest(algorithm: str, salted: bytes, password: str) -> bytes:
+def _salted_password_hash(algorithm: str, salted: bytes, password: str) -> bytes:
     return hashlib.new(algorithm, salted[:SALT_BYTES] + password.encode()).digest()

@@ -56,15 +56,15 @@ def rules_of(
     allowed = _NAMED[role]
     if not named:
         raise ValueError(
-            f"the role {role.value} needs names: {' or '.join(_plural(resource) for resource in allowed)} to which it "
-            "grants access"
+            f"the role {role.value} needs names: "
+            f"{' or '.join(_plural_resource_name(resource) for resource in allowed)} to which it grants access"
         )
-    if others := [_plural(resource) for resource in named if resource not in allowed]:
+    if others := [_plural_resource_name(resource) for resource in named if resource not in allowed]:
         raise ValueError(f"the role {role.value} does not apply to {' or '.join(others)}")
     return [
         Rule(user, resource, name, allowed[resource]) for resource in named for name in dict.fromkeys(given[resource])
     ]
 
 
-def _plural(resource: Resource) -> str:
+def _plural_resource_name(resource: Resource) -> str:
     return f"{resource.name.lower()}s"

@@ -68,7 +68,7 @@ def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: 
 
 def verifier_of_salted_password(mechanism: str, salted: bytes, salt: bytes, iterations: int) -> Verifier:
     """Derive a verifier from a password that the client has already hashed with this salt and iteration count."""
-    client_key, server_key = _keys(mechanism, salted)
+    client_key, server_key = _derive_client_server_keys(mechanism, salted)
     return Verifier(mechanism, salt, iterations, _hash(mechanism, client_key), server_key)
 
 
@@ -79,14 +79,14 @@ def make_verifiers(password: str) -> tuple[Verifier, ...]:
 
 def matches(verifier: Verifier, password: str) -> bool:
     """Return whether `password` matches the verifier. This takes some milliseconds by design."""
-    client_key, _ = _keys(
+    client_key, _ = _derive_client_server_keys(
         verifier.mechanism, _salted_password(verifier.mechanism, password, verifier.salt, verifier.iterations)
     )
     return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
 
 
 @lru_cache(20_000)
-def is_blank(verifier: Verifier) -> bool:
+def is_for_empty_password(verifier: Verifier) -> bool:
     """Return whether this is a verifier of the empty password. The first call for each takes some milliseconds."""
     return matches(verifier, "")
 
@@ -108,11 +108,11 @@ class ClientExchange:
         self._mechanism = mechanism
         self._password = password
         self._nonce = (nonce or secrets.token_urlsafe(24)).encode()
-        self._bare = b"n=" + _escape_name(user) + b",r=" + self._nonce
-        self._signature = b""
+        self._client_first_bare = b"n=" + _escape_name(user) + b",r=" + self._nonce
+        self._expected_server_signature = b""
 
     def first_message(self) -> bytes:
-        return b"n,," + self._bare
+        return b"n,," + self._client_first_bare
 
     def proof(self, challenge: bytes) -> bytes:
         """Compute the response to the server's challenge, which takes some milliseconds by design.
@@ -130,12 +130,12 @@ class ClientExchange:
                 f"the server's iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}, not {iterations}"
             )
         last = b"c=biws,r=" + nonce
-        auth_message = b",".join((self._bare, challenge, last))
-        client_key, server_key = _keys(
+        auth_message = b",".join((self._client_first_bare, challenge, last))
+        client_key, server_key = _derive_client_server_keys(
             self._mechanism, _salted_password(self._mechanism, self._password, salt, iterations)
         )
         signature = _mac(self._mechanism, _hash(self._mechanism, client_key), auth_message)
-        self._signature = _mac(self._mechanism, server_key, auth_message)
+        self._expected_server_signature = _mac(self._mechanism, server_key, auth_message)
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
 
     def finish(self, signature: bytes) -> None:
@@ -143,7 +143,7 @@ class ClientExchange:
         verifier.
         """
         given = _decode_base64(_parse_attributes(signature, "v")["v"])
-        if not self._signature or not hmac.compare_digest(given, self._signature):
+        if not self._expected_server_signature or not hmac.compare_digest(given, self._expected_server_signature):
             raise ScramError(
                 "the server's signature is invalid: it does not know this user's password, and may be an impostor"
             )
@@ -158,9 +158,9 @@ class ServerExchange:
         if header is None:
             raise ScramError("the first message must begin with 'n,,', because channel binding is not supported")
         self._mechanism = mechanism
-        self._header = header[0]
-        self._bare = first[header.end() :]
-        attributes = _parse_attributes(self._bare, "nr")
+        self._gs2_header = header[0]
+        self._client_first_bare = first[header.end() :]
+        attributes = _parse_attributes(self._client_first_bare, "nr")
         self.user = unescaped_name(attributes["n"])
         if header[2] and unescaped_name(header[2]) != self.user:
             raise ScramError("signing in on behalf of another user is not supported")
@@ -190,11 +190,11 @@ class ServerExchange:
         # librdkafka before 2.6.1 repeats its own part at the start of the nonce. The server's part is still included.
         if (
             attributes["r"] not in (self._nonce, self._clients_nonce + self._nonce)
-            or _decode_base64(attributes["c"]) != self._header
+            or _decode_base64(attributes["c"]) != self._gs2_header
         ):
             raise ScramError("the client's SCRAM proof belongs to another login attempt")
         last = proof.rpartition(b",p=")[0]
-        auth_message = b",".join((self._bare, self._challenge, last))
+        auth_message = b",".join((self._client_first_bare, self._challenge, last))
         signature = _mac(self._mechanism, verifier.stored_key, auth_message)
         given = _decode_base64(attributes["p"])
         if len(given) != len(signature):
@@ -208,7 +208,7 @@ def _salted_password(mechanism: str, password: str, salt: bytes, iterations: int
     return hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
 
 
-def _keys(mechanism: str, salted: bytes) -> tuple[bytes, bytes]:
+def _derive_client_server_keys(mechanism: str, salted: bytes) -> tuple[bytes, bytes]:
     """Derive the client key and the server key from the salted password."""
     return _mac(mechanism, salted, b"Client Key"), _mac(mechanism, salted, b"Server Key")
 

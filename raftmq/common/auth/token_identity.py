@@ -93,12 +93,12 @@ def _user_name(claims: Claims, issuer: Issuer, fallback_claim: str | None) -> st
         raise Unauthenticated(f"the token's claim '{claim}' is not a valid user name")
     if issuer.fallback_claim is not None and not marker and value.startswith(SERVICE):
         raise Unauthenticated(f"the token's claim '{claim}' begins with '{SERVICE}', which is reserved for services")
-    if claim == "email" and _is_unverified(claims):
+    if claim == "email" and _is_email_unverified(claims):
         raise Unauthenticated("the provider has not verified the user's email address", metadata={"user": name})
     return name
 
 
-def _is_unverified(claims: Claims) -> bool:
+def _is_email_unverified(claims: Claims) -> bool:
     """Some providers never send the claim, and others send it as a string."""
     return claims.get("email_verified", True) not in (True, "true")
 
@@ -118,7 +118,7 @@ def _describe_group_overage(claims: Claims, claim: str) -> str:
     )
 
 
-def lacks_name(claims: Claims, issuer: Issuer) -> bool:
+def lacks_user_name_claims(claims: Claims, issuer: Issuer) -> bool:
     """Return whether an ID token leaves out the user name, or whether an email address is verified."""
     return claims.get(issuer.claim) is None or (issuer.claim == "email" and "email_verified" not in claims)
 
@@ -137,6 +137,6 @@ def with_user_info(claims: Claims, user_info: Claims) -> Claims:
     if "sub" not in claims or user_info.get("sub") != claims["sub"]:
         raise Unauthenticated("the provider's UserInfo response is about another user than the ID token")
     merged = {**user_info, **{name: value for name, value in claims.items() if value not in (None, [])}}
-    if _is_unverified(claims) or _is_unverified(user_info):
+    if _is_email_unverified(claims) or _is_email_unverified(user_info):
         merged["email_verified"] = False
     return merged

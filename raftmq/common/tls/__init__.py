@@ -23,12 +23,12 @@ from raftmq.common.frozen_dataclass import frozen
 DOMAIN = "raftmq.internal"
 
 
-def node_name(node: int, cluster: str) -> str:
+def node_dns_name(node: int, cluster: str) -> str:
     """Return the DNS name that identifies a node in its certificate."""
     return f"node-{node}.{cluster}.{DOMAIN}".lower()
 
 
-def any_node_name(cluster: str) -> str:
+def shared_node_dns_name(cluster: str) -> str:
     """Return the DNS name that all node certificates share, which is verified when the peer's node id is unknown."""
     return f"node.{cluster}.{DOMAIN}".lower()
 
@@ -50,7 +50,7 @@ class Tls:
 
 
 @frozen
-class NodeFiles:
+class NodeTlsFiles:
     roots: Path
     """The certificate authorities that are trusted for nodes and clients."""
     certificate: Path

@@ -27,7 +27,7 @@ CLOCK_SKEW = dt.timedelta(hours=1)
 _PEM = serialization.Encoding.PEM
 
 
-class Use(Enum):
+class CertificateUsage(Enum):
     NODE = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
     CLIENT = (ExtendedKeyUsageOID.CLIENT_AUTH,)
 
@@ -80,7 +80,7 @@ class Authority:
     def key(self) -> bytes:
         return _key_pem(self._key)
 
-    def issue(self, name: str, names: Sequence[str], use: Use, days: float = CERTIFICATE_DAYS) -> Pems:
+    def issue(self, name: str, names: Sequence[str], use: CertificateUsage, days: float = CERTIFICATE_DAYS) -> Pems:
         """Issue a new key and certificate.
 
         `name` is the common name, and `names` are the DNS names and IP addresses.

@@ -22,7 +22,7 @@ class CertificateWatch:
     """The expiry of the client certificates that a node has seen since it started, and its own unusable files."""
 
     def __init__(self) -> None:
-        self._expires_s: dict[str, int] = {}
+        self._expires_s_by_user: dict[str, int] = {}
         """The latest expiry among each user's certificates, beginning with the user who connected longest ago."""
         self.file_problems: dict[object, str] = {}
         """Why a listener cannot use its files as they are now, or "" if it can. Any thread may set a value."""
@@ -31,9 +31,9 @@ class CertificateWatch:
         """Note the certificate of an authenticated client. `names` are its alternative names, which reveal a node."""
         if not user or not_after_s - not_before_s < SHORT_LIVED_S or any(name.endswith(f".{DOMAIN}") for name in names):
             return
-        self._expires_s[user] = max(int(not_after_s), self._expires_s.pop(user, 0))
-        if len(self._expires_s) > USERS_MAX:
-            del self._expires_s[next(iter(self._expires_s))]
+        self._expires_s_by_user[user] = max(int(not_after_s), self._expires_s_by_user.pop(user, 0))
+        if len(self._expires_s_by_user) > USERS_MAX:
+            del self._expires_s_by_user[next(iter(self._expires_s_by_user))]
 
     def note_pem(self, user: str, pem: bytes) -> None:
         from raftmq.common.tls.certificates import parse  # slow to import, and not needed in plain text
@@ -50,7 +50,7 @@ class CertificateWatch:
         Distant dates are included, because they show that a user has renewed a certificate that another node has seen.
         """
         oldest_s = time.time() - KEPT_S
-        current = ((expires_s, user) for user, expires_s in self._expires_s.items() if expires_s > oldest_s)
+        current = ((expires_s, user) for user, expires_s in self._expires_s_by_user.items() if expires_s > oldest_s)
         return {user: expires_s for expires_s, user in heapq.nsmallest(REPORTED_MAX, current)}
 
     def problems(self) -> list[str]:

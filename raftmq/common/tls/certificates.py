@@ -31,7 +31,7 @@ class Certificate:
     can_serve: bool
     can_dial: bool
 
-    def problem(self, now: dt.datetime | None = None) -> str:
+    def validity_problem(self, now: dt.datetime | None = None) -> str:
         """Return why the certificate is invalid for any use at this time, or "" if it is valid."""
         now = now or dt.datetime.now(dt.UTC)
         if now > self.not_after:
@@ -49,7 +49,7 @@ def parse(pem: bytes, source: Path | str) -> Certificate:
 def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
     """Parse all certificates of a PEM text, which must have at least one. Raises CertificateError."""
     try:
-        return [_describe(certificate) for certificate in x509.load_pem_x509_certificates(pem)]
+        return [_from_x509(certificate) for certificate in x509.load_pem_x509_certificates(pem)]
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion):
         raise CertificateError(f"{source} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')") from None
 
@@ -67,7 +67,7 @@ def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -
         raise CertificateError(f"{key_file} holds no private key in PEM form") from None
     if key.public_key() != x509.load_pem_x509_certificate(pems.certificate).public_key():
         raise CertificateError(f"the key in {key_file} does not match the certificate in {certificate_file}")
-    if problem := certificate.problem():
+    if problem := certificate.validity_problem():
         raise CertificateError(f"the certificate in {certificate_file} cannot be used: {problem}")
     return certificate
 
@@ -82,7 +82,7 @@ def is_signed_by(pem: bytes, authorities: bytes) -> bool:
     return False
 
 
-def _describe(certificate: x509.Certificate) -> Certificate:
+def _from_x509(certificate: x509.Certificate) -> Certificate:
     alternatives = _extension(certificate, x509.SubjectAlternativeName) or ()
     constraints = _extension(certificate, x509.BasicConstraints)
     uses = _extension(certificate, x509.ExtendedKeyUsage)  # None: it may be used for everything

@@ -58,7 +58,7 @@ def find_tls_problem(host: str, port: int, pems: Pems | None, name: str = "") ->
     """
     try:
         if pems is None:
-            return _of_plain_text(host, port)
+            return _plain_text_problem(host, port)
         return _handshake_problem(host, port, pems, name or host)
     except ssl.SSLCertVerificationError as error:
         return f"the node's certificate is refused: {error.verify_message}"
@@ -88,7 +88,7 @@ def _first_response_bytes(host: str, port: int, question: bytes) -> bytes:
             return b""
 
 
-def _of_plain_text(host: str, port: int) -> str:
+def _plain_text_problem(host: str, port: int) -> str:
     if _first_response_bytes(host, port, client_hello())[:1] in TLS_ANSWERS:
         return "the node speaks TLS at this port: connect with certificates"
     greeted = _first_response_bytes(host, port, GREETING)
@@ -138,10 +138,10 @@ async def probe_tls(address: str, timeout_s: float = ASK_TIMEOUT_S) -> AcceptedT
     """Probe for up to `timeout_s` whether the gRPC server at ``host:port`` accepts TLS, plain text or both."""
     try:
         async with asyncio.timeout(timeout_s):
-            answer = await _first_byte(address, client_hello())
+            answer = await _first_response_byte(address, client_hello())
             if answer not in TLS_ANSWERS:
                 return AcceptedTransports(plain_text=bool(answer))
-            return AcceptedTransports(tls=True, plain_text=bool(await _first_byte(address, GREETING)))
+            return AcceptedTransports(tls=True, plain_text=bool(await _first_response_byte(address, GREETING)))
     except OSError:  # TimeoutError, too
         return AcceptedTransports()
 
@@ -150,7 +150,7 @@ async def needs_plain_text(address: str) -> bool:
     """Whether the gRPC server at ``host:port`` answers, and does not speak TLS."""
     try:
         async with asyncio.timeout(ASK_TIMEOUT_S):
-            answer = await _first_byte(address, client_hello())
+            answer = await _first_response_byte(address, client_hello())
     except OSError:
         return False
     return is_plain_text_answer(answer)
@@ -161,7 +161,7 @@ def is_plain_text_answer(first_byte: bytes) -> bool:
     return bool(first_byte) and first_byte not in TLS_ANSWERS
 
 
-async def _first_byte(address: str, question: bytes) -> bytes:
+async def _first_response_byte(address: str, question: bytes) -> bytes:
     """Send `question` to `address`, and return the first byte of the response, or b"" if the peer closed
     without one.
     """

@@ -13,11 +13,11 @@ from grpc import aio
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.process_layout import process_ids
-from raftmq.common.tls import NodeFiles, any_node_name, node_name
+from raftmq.common.tls import NodeTlsFiles, node_dns_name, shared_node_dns_name
 from raftmq.common.tls.certificate_watch import CertificateWatch
 from raftmq.common.tls.diagnosis import needs_plain_text
 from raftmq.common.tls.pem import CertificateError, Pems
-from raftmq.common.tls.server import ServerTls, authorities_text, read_pems
+from raftmq.common.tls.server import ServerTls, ca_certificates_text, read_pems
 
 _LABEL_MAX = 63
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftmq.common.tls.certificates import Certificate
 
 
-def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
+def _validate_node_pems(pems: Pems, files: NodeTlsFiles) -> tuple[Certificate, _PeerTlsContexts]:
     """Validate `pems`, the contents of `files`, and return the node's certificate and TLS contexts.
 
     Raises CertificateError if a node could not use them.
@@ -42,24 +42,24 @@ def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
             f"the certificate in {files.certificate} must be valid for both servers and clients: it needs the "
             "extended key usages serverAuth and clientAuth"
         )
-    return certificate, _between_nodes(pems, files)
+    return certificate, _build_peer_contexts(pems, files)
 
 
 @frozen
-class _BetweenNodes:
+class _PeerTlsContexts:
     """The server and client TLS contexts for mutually authenticated connections between nodes.
 
-    Each end requires a certificate from an authority in ``roots``. ``caller_problem`` and ``server_problem`` check
-    the names in it.
+    Each end requires a certificate from an authority in ``roots``. ``caller_identity_problem`` and
+    ``server_identity_problem`` check the names in it.
     """
 
     answering: ssl.SSLContext
     dialling: ssl.SSLContext
 
 
-def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
+def _build_peer_contexts(pems: Pems, files: NodeTlsFiles) -> _PeerTlsContexts:
     """Build the contexts. Check `files` first, because ``ssl`` reads them directly. Raises CertificateError."""
-    made = _BetweenNodes(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    made = _PeerTlsContexts(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     made.answering.num_tickets = 0
     for context in (made.answering, made.dialling):
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -69,17 +69,17 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
         context.set_alpn_protocols(["h2"])
         try:
             context.load_cert_chain(files.certificate, files.key)
-            context.load_verify_locations(cadata=authorities_text(pems))
+            context.load_verify_locations(cadata=ca_certificates_text(pems))
         except OSError as error:  # for example a short key, which gRPC accepts and ``ssl`` does not
             reason = getattr(error, "reason", None) or error
             raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {reason}") from None
     return made
 
 
-def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
+def read_files(files: NodeTlsFiles) -> tuple[Pems, Certificate]:
     """Read a node's PEM files, and return them with its certificate. Raises CertificateError if they are unusable."""
     pems = read_pems(files)
-    certificate, _ = _check(pems, files)
+    certificate, _ = _validate_node_pems(pems, files)
     return pems, certificate
 
 
@@ -104,16 +104,16 @@ class PlainText:
     def inbound_context(self) -> ssl.SSLContext | None:
         return None
 
-    def caller_problem(self, names: Names, node: int | None = None) -> str:
+    def caller_identity_problem(self, names: Names, node: int | None = None) -> str:
         return ""
 
-    def nodes_of(self, names: Names) -> frozenset[int]:
+    def certified_node_ids(self, names: Names) -> frozenset[int]:
         return frozenset()
 
     def dial_arguments(self, node: int | None) -> dict[str, Any]:
         return {}
 
-    def server_problem(self, names: Names, node: int | None) -> str:
+    def server_identity_problem(self, names: Names, node: int | None) -> str:
         return ""
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
@@ -128,7 +128,7 @@ class NodeTls(ServerTls):
 
     def __init__(
         self,
-        files: NodeFiles,
+        files: NodeTlsFiles,
         node: int,
         cluster: str,
         *,
@@ -141,15 +141,17 @@ class NodeTls(ServerTls):
         A host's certificate also identifies its additional processes. `is_host` returns whether an id is known to
         belong to a host of its own, which no other host's certificate can then claim.
         """
-        self.name = node_name(node, cluster)
+        self.name = node_dns_name(node, cluster)
         self._node = node
         super().__init__(files, accepts_both=accepts_both, knows_by_certificate=knows_by_certificate)
         self._cluster = cluster
         self._is_host = is_host
-        self._any_node = re.compile(re.escape(any_node_name(cluster)).replace("node", r"node(-\d+)?", 1))
+        self._shared_dns_name_pattern = re.compile(
+            re.escape(shared_node_dns_name(cluster)).replace("node", r"node(-\d+)?", 1)
+        )
 
     def _load(self, pems: Pems) -> Certificate:
-        certificate, between_nodes = _check(pems, self._files)
+        certificate, between_nodes = _validate_node_pems(pems, self._files)
         if self.name not in [name.lower() for name in certificate.names]:
             raise CertificateError(
                 f"the certificate in {self._files.certificate} is not for node {self._node}: it must be issued for "
@@ -162,7 +164,7 @@ class NodeTls(ServerTls):
 
     async def open_http(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to this node's HTTP port from another process on the same machine."""
-        context = ssl.create_default_context(cadata=authorities_text(self._pems))
+        context = ssl.create_default_context(cadata=ca_certificates_text(self._pems))
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_cert_chain(self._files.certificate, self._files.key)
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
@@ -171,25 +173,25 @@ class NodeTls(ServerTls):
         """Return the TLS context for the next inbound connection to the peer listener."""
         return self._between_nodes.answering
 
-    def caller_problem(self, names: Names, node: int | None = None) -> str:
+    def caller_identity_problem(self, names: Names, node: int | None = None) -> str:
         """Return an error text if an inbound peer's certificate is not for `node` (for any node, if that is None), or
         else "".
         """
-        if (names is None and self.accepts_both) or self._is_node(names, node):
+        if (names is None and self.accepts_both) or self._is_certificate_for_node(names, node):
             return ""
         says = "this port is for nodes" if node is None else f"it claims to be node {node}"
         return f"{says}, but its certificate is issued for {_format_names(names)}"
 
-    def _is_node(self, names: Names, node: int | None) -> bool:
+    def _is_certificate_for_node(self, names: Names, node: int | None) -> bool:
         if node is None:
-            return any(map(self._any_node.fullmatch, names or ()))
-        if node_name(node, self._cluster) in (names or ()):
+            return any(map(self._shared_dns_name_pattern.fullmatch, names or ()))
+        if node_dns_name(node, self._cluster) in (names or ()):
             return True
-        return any(node in process_ids(host) for host in self.nodes_of(names)) and not self._is_host(node)
+        return any(node in process_ids(host) for host in self.certified_node_ids(names)) and not self._is_host(node)
 
-    def nodes_of(self, names: Names) -> frozenset[int]:
+    def certified_node_ids(self, names: Names) -> frozenset[int]:
         """Return the node ids that a certificate names, normally one. A plain-text connection has none."""
-        matches = map(self._any_node.fullmatch, names or ())
+        matches = map(self._shared_dns_name_pattern.fullmatch, names or ())
         return frozenset(-int(name[1]) for name in matches if name is not None and name[1])
 
     # -- dialling ----------------------------------------------------------------------------------------------------
@@ -202,26 +204,27 @@ class NodeTls(ServerTls):
 
     def dial_arguments(self, node: int | None) -> dict[str, Any]:
         """Return asyncio's TLS arguments for connecting to the peer port of `node`, or of any node if it is None."""
-        name = self._name_of(node)  # for SNI proxies; ``ssl`` rejects labels longer than DNS allows
+        name = self._expected_dns_name(node)  # for SNI proxies; ``ssl`` rejects labels longer than DNS allows
         is_for_dns = all(0 < len(part) <= _LABEL_MAX for part in name.split("."))
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
 
-    def server_problem(self, names: Names, node: int | None) -> str:
+    def server_identity_problem(self, names: Names, node: int | None) -> str:
         """Return an error text if the certificate of a dialled server is not for `node` (for any node, if that is
         None), or else "".
         """
-        if self._is_node(names, node):
+        if self._is_certificate_for_node(names, node):
             return ""
         return (
-            f"expected {self._name_of(node)}, but the certificate at that address is issued for {_format_names(names)}"
+            f"expected {self._expected_dns_name(node)}, but the certificate at that address is issued for "
+            f"{_format_names(names)}"
         )
 
-    def _name_of(self, node: int | None) -> str:
-        return any_node_name(self._cluster) if node is None else node_name(node, self._cluster)
+    def _expected_dns_name(self, node: int | None) -> str:
+        return shared_node_dns_name(self._cluster) if node is None else node_dns_name(node, self._cluster)
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
         """Open a channel to a client port that must present the certificate of `node`, or of any node if it is None."""
-        expected = self._name_of(node)
+        expected = self._expected_dns_name(node)
         pems = self._pems
         credentials = grpc.ssl_channel_credentials(pems.roots, pems.key, pems.certificate)
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])

@@ -93,7 +93,7 @@ def _der_values(data: bytes) -> list[bytes]:
     return values
 
 
-def is_exposed(key_file: Path) -> bool:
+def is_world_readable(key_file: Path) -> bool:
     """Return whether the key file is readable by users other than its owner and group."""
     try:
         return bool(key_file.stat().st_mode & stat.S_IROTH)

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, cast
 import grpc
 import structlog
 
-from raftmq.common.tls import NodeFiles
+from raftmq.common.tls import NodeTlsFiles
 from raftmq.common.tls.certificate_watch import CertificateWatch
-from raftmq.common.tls.pem import CertificateError, Pems, certificates_in, is_exposed, read
+from raftmq.common.tls.pem import CertificateError, Pems, certificates_in, is_world_readable, read
 
 if TYPE_CHECKING:
     from raftmq.common.tls.certificates import Certificate
@@ -28,11 +28,11 @@ _Configuration = grpc.ServerCertificateConfiguration
 _log = structlog.get_logger(__name__)
 
 
-def read_pems(files: NodeFiles) -> Pems:
+def read_pems(files: NodeTlsFiles) -> Pems:
     return Pems(read(files.roots), read(files.certificate), read(files.key))
 
 
-def authorities_text(pems: Pems) -> str:
+def ca_certificates_text(pems: Pems) -> str:
     """Return the CA certificates for ``ssl``, without the comments between them, which may not be ASCII."""
     return b"".join(certificates_in(pems.roots)).decode("ascii", "ignore")
 
@@ -45,7 +45,7 @@ class ServerTls:
 
     def __init__(
         self,
-        files: NodeFiles,
+        files: NodeTlsFiles,
         *,
         accepts_both: bool,
         knows_by_certificate: bool,
@@ -60,15 +60,15 @@ class ServerTls:
         self.certificate_watch = certificate_watch or CertificateWatch()
         self.certificate_watch.file_problems[self] = ""
         self.accepts_both = accepts_both
-        self._knows_by_certificate = knows_by_certificate
+        self._identifies_by_certificate = knows_by_certificate
         self._files = files
         self._pems = read_pems(files)
         self.certificate = self._load(self._pems)
         self._contexts = self._new_contexts(self._pems)
         self.version = 1
         """A counter that increases whenever a new certificate is loaded."""
-        self._is_due = asyncio.Event()
-        if is_exposed(files.key):
+        self._reload_requested = asyncio.Event()
+        if is_world_readable(files.key):
             _log.warning("every user of this machine can read the key of this node", file=str(files.key))
 
     def _load(self, pems: Pems) -> Certificate:
@@ -111,11 +111,11 @@ class ServerTls:
             if given == self.version:
                 return None
             given = self.version
-            return self._configuration()
+            return self._grpc_certificate_config()
 
         fetcher = cast("Callable[[], _Configuration]", newest)  # the stubs do not allow None, which means unchanged
         return grpc.dynamic_ssl_server_credentials(
-            self._configuration(), fetcher, require_client_authentication=client_certificates
+            self._grpc_certificate_config(), fetcher, require_client_authentication=client_certificates
         )
 
     def context(self, *, allow_anonymous: bool = False) -> ssl.SSLContext:
@@ -134,12 +134,12 @@ class ServerTls:
         contexts = {allow_anonymous: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for allow_anonymous in (False, True)}
         for allow_anonymous, context in contexts.items():
             context.minimum_version = ssl.TLSVersion.TLSv1_2
-            is_asked = self._knows_by_certificate and not allow_anonymous
+            is_asked = self._identifies_by_certificate and not allow_anonymous
             context.verify_mode = ssl.CERT_REQUIRED if is_asked else ssl.CERT_OPTIONAL
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in gRPC, a trusted CA may be an intermediate one
             try:
                 context.load_cert_chain(self._files.certificate, self._files.key)
-                context.load_verify_locations(cadata=authorities_text(pems))
+                context.load_verify_locations(cadata=ca_certificates_text(pems))
             except OSError as error:
                 raise CertificateError(
                     f"TLS cannot use the certificate in {self._files.certificate}: {error}"
@@ -152,17 +152,17 @@ class ServerTls:
         """Reload the certificate files whenever they change, until cancelled."""
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._is_due.wait(), LOOK_EVERY_S)
-            self._is_due.clear()
+                await asyncio.wait_for(self._reload_requested.wait(), LOOK_EVERY_S)
+            self._reload_requested.clear()
             if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes
                 try:
                     await changed()
                 except OSError as error:
-                    self._report(error)
+                    self._report_file_problem(error)
 
-    def reload(self) -> None:
+    def request_reload(self) -> None:
         """Make `watch` reread the files now."""
-        self._is_due.set()
+        self._reload_requested.set()
 
     def refresh(self) -> bool:
         """Reread the files, and return whether new certificates are in use. Any thread may call this, one at a time."""
@@ -171,7 +171,7 @@ class ServerTls:
             certificate = None if pems == self._pems else self._load(pems)
             contexts = self._contexts if certificate is None else self._new_contexts(pems)
         except CertificateError as error:
-            self._report(error)
+            self._report_file_problem(error)
             return False
         self.certificate_watch.file_problems[self] = ""
         if certificate is None:
@@ -183,12 +183,12 @@ class ServerTls:
         _log.info("new certificates in use", until=certificate.not_after.isoformat(timespec="seconds"))
         return True
 
-    def _report(self, error: Exception) -> None:
+    def _report_file_problem(self, error: Exception) -> None:
         problems = self.certificate_watch.file_problems
         if str(error) != problems[self]:  # half-written files will be complete at the next poll
             problems[self] = str(error)
             _log.warning("new certificates cannot be used", reason=str(error))
 
-    def _configuration(self) -> _Configuration:
+    def _grpc_certificate_config(self) -> _Configuration:
         pems = self._pems  # read once, since another thread may replace the key and certificate
         return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.roots)

@@ -34,10 +34,12 @@ def assign(
         assignment.balance_load()
         return assignment.assigned
     if assignor is Assignor.RACK_AWARE:
-        assignment.keep_previous({key: member for key, member in before.items() if assignment.is_near(key, member)})
-        assignment.fill_near()
+        assignment.keep_previous(
+            {key: member for key, member in before.items() if assignment.is_rack_local(key, member)}
+        )
+        assignment.fill_rack_local()
     assignment.keep_previous(before)
-    assignment.fill_near()
+    assignment.fill_rack_local()
     assignment.fill()
     assignment.balance_load()
     return assignment.assigned
@@ -68,21 +70,23 @@ class _Assignment:
     def __init__(self, members: Sequence[Member], topics: Iterable[TopicMetadata]) -> None:
         self.assigned: Assignment = {}
         self._members = {member.member_id: member for member in sorted(members, key=lambda member: member.member_id)}
-        self._racks: dict[TopicPartition, frozenset[str]] = {}
-        self._readers: dict[TopicPartition, tuple[str, ...]] = {}
+        self._replica_racks: dict[TopicPartition, frozenset[str]] = {}
+        self._subscribers_by_partition: dict[TopicPartition, tuple[str, ...]] = {}
         for topic in sorted(topics, key=lambda topic: topic.topic_id):
             readers = tuple(name for name, member in self._members.items() if topic.name in member.topics)
             for key in topic.all_partitions() if readers else []:
-                self._readers[key] = readers
-                self._racks[key] = topic.racks[key.partition] if key.partition < len(topic.racks) else frozenset()
-        self._load = dict.fromkeys(self._members, 0)
-        self._places: dict[_Place, list[str]] = {}
-        self._most = _fair_shares(self._readers.values())
+                self._subscribers_by_partition[key] = readers
+                self._replica_racks[key] = (
+                    topic.racks[key.partition] if key.partition < len(topic.racks) else frozenset()
+                )
+        self._partition_count_by_member = dict.fromkeys(self._members, 0)
+        self._subscribers_by_rack: dict[_Place, list[str]] = {}
+        self._fair_share_bounds = _fair_shares(self._subscribers_by_partition.values())
 
-    def is_near(self, key: TopicPartition, member_id: str) -> bool:
+    def is_rack_local(self, key: TopicPartition, member_id: str) -> bool:
         """Return whether the member is in a rack that holds a replica of the partition."""
         member = self._members.get(member_id)
-        return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
+        return member is not None and bool(member.rack) and member.rack in self._replica_racks.get(key, frozenset())
 
     def keep_previous(self, before: Mapping[TopicPartition, str]) -> None:
         """Let each member keep its previous partitions, if it still subscribes to them, up to its fair share.
@@ -92,26 +96,26 @@ class _Assignment:
         """
         extra: list[tuple[TopicPartition, str]] = []
         above: dict[tuple[str, ...], int] = {}
-        for key in sorted(before, key=lambda key: (not self.is_near(key, before[key]), key)):
+        for key in sorted(before, key=lambda key: (not self.is_rack_local(key, before[key]), key)):
             member_id = before[key]
-            readers = self._readers.get(key, ())
+            readers = self._subscribers_by_partition.get(key, ())
             if key in self.assigned or member_id not in readers:
                 continue
-            least, greater = self._most[readers]
-            if self._load[member_id] < least:
+            least, greater = self._fair_share_bounds[readers]
+            if self._partition_count_by_member[member_id] < least:
                 self._assign_to(key, member_id)
-            elif self._load[member_id] == least and greater:
+            elif self._partition_count_by_member[member_id] == least and greater:
                 extra.append((key, member_id))
         for key, member_id in extra:
-            readers = self._readers[key]
-            least, greater = self._most[readers]
+            readers = self._subscribers_by_partition[key]
+            least, greater = self._fair_share_bounds[readers]
             if readers not in above:
-                above[readers] = sum(self._load[reader] > least for reader in readers)
-            if self._load[member_id] == least and above[readers] < greater:
+                above[readers] = sum(self._partition_count_by_member[reader] > least for reader in readers)
+            if self._partition_count_by_member[member_id] == least and above[readers] < greater:
                 self._assign_to(key, member_id)
                 above[readers] += 1
 
-    def fill_near(self) -> None:
+    def fill_rack_local(self) -> None:
         """Assign as many unassigned partitions as possible to members in a rack that holds a replica of the partition.
 
         If those members are full, one of them may pass a partition to another member that is also local to it. This is
@@ -121,10 +125,12 @@ class _Assignment:
         """
         held: _Near = defaultdict(lambda: defaultdict(list))
         for key, owner in self.assigned.items():
-            if self.is_near(key, owner):
-                held[self._readers[key], self._members[owner].rack][self._racks[key]].append(key)
+            if self.is_rack_local(key, owner):
+                held[self._subscribers_by_partition[key], self._members[owner].rack][self._replica_racks[key]].append(
+                    key
+                )
         exhausted: set[_Place] = set()
-        for key in [key for key, racks in self._racks.items() if racks and key not in self.assigned]:
+        for key in [key for key, racks in self._replica_racks.items() if racks and key not in self.assigned]:
             self._assign_rack_local(key, held, exhausted)
 
     def _assign_rack_local(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
@@ -133,14 +139,14 @@ class _Assignment:
         `exhausted` holds the places from which no path leads to spare capacity. That is final, because no later path
         passes through them.
         """
-        readers = self._readers[key]
+        readers = self._subscribers_by_partition[key]
         came: dict[str, tuple[str, frozenset[str]] | None] = {
-            rack: None for rack in sorted(self._racks[key]) if (readers, rack) not in exhausted
+            rack: None for rack in sorted(self._replica_racks[key]) if (readers, rack) not in exhausted
         }
         queue = deque(came)
         while queue:
             rack = queue.popleft()
-            if member_id := self._with_room(readers, rack):
+            if member_id := self._rack_member_with_room(readers, rack):
                 break
             for racks, keys in held[readers, rack].items():
                 for other in sorted(racks) if keys else []:
@@ -150,24 +156,31 @@ class _Assignment:
         else:
             exhausted |= {(readers, rack) for rack in came}
             return
-        self._load[member_id] += 1
+        self._partition_count_by_member[member_id] += 1
         while step := came[rack]:
             before, racks = step
             moved = held[readers, before][racks].pop()
             held[readers, rack][racks].append(moved)
             self.assigned[moved], member_id, rack = member_id, self.assigned[moved], before
         self.assigned[key] = member_id
-        held[readers, rack][self._racks[key]].append(key)
+        held[readers, rack][self._replica_racks[key]].append(key)
 
-    def _with_room(self, readers: tuple[str, ...], rack: str) -> str | None:
+    def _rack_member_with_room(self, readers: tuple[str, ...], rack: str) -> str | None:
         """Return the member with the fewest partitions in a rack, or None if it already has its fair share."""
-        least, greater = self._most[readers]
-        if (readers, rack) not in self._places:
-            self._places[readers, rack] = [reader for reader in readers if self._members[reader].rack == rack]
-        best = min(self._places[readers, rack], key=self._load.__getitem__, default=None)
-        if best is None or self._load[best] > least:
+        least, greater = self._fair_share_bounds[readers]
+        if (readers, rack) not in self._subscribers_by_rack:
+            self._subscribers_by_rack[readers, rack] = [
+                reader for reader in readers if self._members[reader].rack == rack
+            ]
+        best = min(
+            self._subscribers_by_rack[readers, rack], key=self._partition_count_by_member.__getitem__, default=None
+        )
+        if best is None or self._partition_count_by_member[best] > least:
             return None
-        if self._load[best] == least and sum(self._load[reader] > least for reader in readers) >= greater:
+        if (
+            self._partition_count_by_member[best] == least
+            and sum(self._partition_count_by_member[reader] > least for reader in readers) >= greater
+        ):
             return None
         return best
 
@@ -176,19 +189,21 @@ class _Assignment:
         subscribers.
         """
         heaps: dict[tuple[str, ...], list[tuple[int, str]]] = {}
-        for key, readers in sorted(self._readers.items(), key=lambda item: (len(item[1]), item[0])):
+        for key, readers in sorted(self._subscribers_by_partition.items(), key=lambda item: (len(item[1]), item[0])):
             if key in self.assigned:
                 continue
             if readers not in heaps:
-                heaps[readers] = [(self._load[reader], reader) for reader in readers]
+                heaps[readers] = [(self._partition_count_by_member[reader], reader) for reader in readers]
                 heapify(heaps[readers])
             heap = heaps[readers]
-            while heap[0][0] != self._load[heap[0][1]]:  # the member got a partition through another heap meanwhile
+            while (
+                heap[0][0] != self._partition_count_by_member[heap[0][1]]
+            ):  # the member got a partition through another heap meanwhile
                 _, stale = heappop(heap)
-                heappush(heap, (self._load[stale], stale))
+                heappush(heap, (self._partition_count_by_member[stale], stale))
             _, member_id = heappop(heap)
             self._assign_to(key, member_id)
-            heappush(heap, (self._load[member_id], member_id))
+            heappush(heap, (self._partition_count_by_member[member_id], member_id))
 
     def balance_load(self) -> None:
         """Even out the load by moving partitions from members that have at least two more than another subscriber.
@@ -196,24 +211,26 @@ class _Assignment:
         This terminates because each move lowers the sum of the squared loads. If all members have the same
         subscriptions, there is nothing to do.
         """
-        has_moved = len(set(self._readers.values())) > 1
+        has_moved = len(set(self._subscribers_by_partition.values())) > 1
         least_of: dict[tuple[str, ...], str] = {}  # until the next move
         while has_moved:
             has_moved = False
-            for key, readers in self._readers.items():
+            for key, readers in self._subscribers_by_partition.items():
                 owner = self.assigned[key]
                 if readers not in least_of:
-                    least_of[readers] = min(readers, key=lambda reader: (self._load[reader], reader))
+                    least_of[readers] = min(
+                        readers, key=lambda reader: (self._partition_count_by_member[reader], reader)
+                    )
                 least = least_of[readers]
-                if self._load[owner] >= self._load[least] + 2:
-                    self._load[owner] -= 1
+                if self._partition_count_by_member[owner] >= self._partition_count_by_member[least] + 2:
+                    self._partition_count_by_member[owner] -= 1
                     self._assign_to(key, least)
                     has_moved = True
                     least_of.clear()
 
     def _assign_to(self, key: TopicPartition, member_id: str) -> None:
         self.assigned[key] = member_id
-        self._load[member_id] += 1
+        self._partition_count_by_member[member_id] += 1
 
 
 def _fair_shares(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:

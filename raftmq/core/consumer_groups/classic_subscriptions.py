@@ -15,7 +15,7 @@ _HEAD = struct.Struct(">hi")
 _SIZE = struct.Struct(">h")
 
 
-def subscribes(members: ClassicMembers, topic: str) -> bool:
+def has_subscriber(members: ClassicMembers, topic: str) -> bool:
     """Return whether any of `members` subscribes to `topic`. A subscription that cannot be parsed counts as yes."""
     topics = _read(members)
     return topics is None or topic.encode() in topics
@@ -24,7 +24,7 @@ def subscribes(members: ClassicMembers, topic: str) -> bool:
 def have_same_topics(first: bytes, other: bytes) -> bool:
     """Return whether two subscriptions list the same topics. If they cannot be parsed, their bytes are compared."""
     try:
-        return _topics(first) == _topics(other)
+        return _parse_topic_names(first) == _parse_topic_names(other)
     except (struct.error, ValueError):
         return first == other
 
@@ -35,12 +35,12 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
     try:
         group = groups_pb2.ClassicGroup.FromString(members.content)
         metadata = {subscription.metadata for member in group.members for subscription in member.subscriptions}
-        return frozenset().union(*map(_topics, metadata))
+        return frozenset().union(*map(_parse_topic_names, metadata))
     except (DecodeError, struct.error, ValueError):
         return None
 
 
-def _topics(metadata: bytes) -> set[bytes]:
+def _parse_topic_names(metadata: bytes) -> set[bytes]:
     """Parse the topic names of one subscription. Raises struct.error or ValueError."""
     _, count = _HEAD.unpack_from(metadata)
     topics = set()

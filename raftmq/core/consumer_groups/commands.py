@@ -57,7 +57,7 @@ class Leave:
 
 
 @frozen
-class Expire:
+class ExpireMember:
     """Removes a member that missed its heartbeats or did not give up revoked partitions."""
 
     member_id: str
@@ -156,7 +156,7 @@ class ExpireGroup:
 
 
 @frozen
-class SetClassic:
+class SetClassicMembers:
     """Replaces the consumer group's members that use Kafka's classic rebalance protocol. None means that there are
     none.
     """
@@ -165,12 +165,12 @@ class SetClassic:
 
 
 Change = (
-    SetClassic
+    SetClassicMembers
     | MarkEmpty
     | ExpireGroup
     | Join
     | Leave
-    | Expire
+    | ExpireMember
     | ConfirmRevocation
     | Commit
     | EndTransaction
@@ -182,7 +182,7 @@ Change = (
 
 
 @frozen
-class Trim:
+class TrimRaftLog:
     """Allows the Raft log entries before the index `raft_start` to be deleted, since the persisted state
     covers them.
     """
@@ -197,10 +197,10 @@ class Changes:
     changes: tuple[tuple[str, Change], ...]
 
 
-GroupsCommand = Trim | Changes
+GroupsCommand = TrimRaftLog | Changes
 
 
-def version_of(command: GroupsCommand) -> int:
+def required_entry_version(command: GroupsCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     changes = command.changes if isinstance(command, Changes) else ()
     if any(isinstance(change, Commit) and change.forbids_rewind for _, change in changes):
@@ -217,7 +217,7 @@ def version_of(command: GroupsCommand) -> int:
         return UNREAD_VERSION
     if any(isinstance(change, Commit) and change.rewind for _, change in changes):
         return REWIND_VERSION
-    if any(isinstance(change, SetClassic) for _, change in changes):
+    if any(isinstance(change, SetClassicMembers) for _, change in changes):
         return CLASSIC_VERSION
     if any(isinstance(change, MarkEmpty | ExpireGroup) for _, change in changes):
         return RESTING_VERSION
@@ -229,14 +229,14 @@ def _is_transactional(change: Change) -> bool:
 
 
 def encode(command: GroupsCommand) -> bytes:
-    """Encode `command` as an entry body of version ``version_of(command)``."""
+    """Encode `command` as an entry body of version ``required_entry_version(command)``."""
     match command:
-        case Trim(raft_start):
+        case TrimRaftLog(raft_start):
             message = groups_pb2.GroupsCommand(trim=storage_pb2.TrimCommand(raft_start=raft_start))
         case Changes(changes):
             message = groups_pb2.GroupsCommand(changes=groups_pb2.GroupChanges())
             for group, change in changes:
-                message.changes.changes.append(_to_proto(group, change))
+                message.changes.changes.append(_change_to_proto(group, change))
     return message.SerializeToString()
 
 
@@ -250,9 +250,10 @@ def decode(body: bytes, version: int) -> GroupsCommand:
         command = _read(parse_strictly(groups_pb2.GroupsCommand, body))
     except ValueError as error:
         raise PoisonEntry(f"a command that cannot be read: {error}") from None
-    if version != version_of(command):
+    if version != required_entry_version(command):
         raise PoisonEntry(
-            f"a command whose content requires version {version_of(command)}, but whose header says {version}"
+            f"a command whose content requires version {required_entry_version(command)}, but whose header says "
+            f"{version}"
         )
     return command
 
@@ -261,9 +262,9 @@ def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
     """Convert a message to its command. Raises ValueError if it is invalid."""
     match message.WhichOneof("command"):
         case "trim":
-            return Trim(LogIndex(message.trim.raft_start))
+            return TrimRaftLog(LogIndex(message.trim.raft_start))
         case "changes":
-            return Changes(tuple((change.group, _from_proto(change)) for change in message.changes.changes))
+            return Changes(tuple((change.group, _change_from_proto(change)) for change in message.changes.changes))
         case _:
             raise ValueError("a consumer group command has no content")
 
@@ -271,7 +272,7 @@ def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
 _CLASSES: dict[str, type[Change]] = {
     "join": Join,
     "leave": Leave,
-    "expire": Expire,
+    "expire": ExpireMember,
     "confirm": ConfirmRevocation,
     "commit": Commit,
     "end_transaction": EndTransaction,
@@ -279,7 +280,7 @@ _CLASSES: dict[str, type[Change]] = {
     "set_offsets": SetOffsets,
     "delete_offsets": DeleteOffsets,
     "delete_group": DeleteGroup,
-    "classic": SetClassic,
+    "classic": SetClassicMembers,
     "rest": MarkEmpty,
     "forget": ExpireGroup,
 }
@@ -287,11 +288,11 @@ _CLASSES: dict[str, type[Change]] = {
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 
-def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
+def _change_to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
     content: Any
     match change:
         case Join(member, assignor, facts):
-            content = {**to_fields(member), "assignor": assignor or 0, "facts": facts_to_proto(facts)}
+            content = {**to_fields(member), "assignor": assignor or 0, "facts": topic_metadata_to_proto(facts)}
             del content["joined_epoch"]
         case Commit(member_id, epoch, offsets, rewind, producer_id, producer_epoch, forbids_rewind):
             content = groups_pb2.CommitOffsets(
@@ -304,17 +305,17 @@ def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
                 forbids_rewind=forbids_rewind,
             )
         case TopicsChanged(facts, deleted):
-            content = groups_pb2.TopicsChanged(facts=facts_to_proto(facts), deleted=deleted)
+            content = groups_pb2.TopicsChanged(facts=topic_metadata_to_proto(facts), deleted=deleted)
         case SetOffsets(offsets):
             content = groups_pb2.SetOffsets(offsets=offsets_to_proto(offsets))
-        case SetClassic(members):
-            content = classic_to_proto(members)
+        case SetClassicMembers(members):
+            content = classic_members_to_proto(members)
         case _:
             content = to_fields(change)
     return groups_pb2.GroupChange(group=group, **{_FIELDS[type(change)]: content})
 
 
-def _from_proto(message: groups_pb2.GroupChange) -> Change:
+def _change_from_proto(message: groups_pb2.GroupChange) -> Change:
     name = message.WhichOneof("change")
     if name is None:
         raise ValueError("a consumer group command contains a change without content")
@@ -325,34 +326,34 @@ def _from_proto(message: groups_pb2.GroupChange) -> Change:
                 raise ValueError("a joining group member must have an id and subscribe to at least one topic")
             member = from_message(Member, content, joined_epoch=0, vote=content.vote and Assignor(content.vote))
             assignor = Assignor(content.assignor) if content.assignor else None
-            return Join(member, assignor, facts_from_proto(content.facts))
+            return Join(member, assignor, topic_metadata_from_proto(content.facts))
         case "commit":
             offsets = offsets_from_proto(content.offsets)
             producer_id = ProducerId(content.producer_id)
             options = content.rewind, producer_id, content.producer_epoch, content.forbids_rewind
             return Commit(content.member_id, content.member_epoch, offsets, *options)
         case "topics_changed":
-            return TopicsChanged(facts_from_proto(content.facts), tuple(content.deleted))
+            return TopicsChanged(topic_metadata_from_proto(content.facts), tuple(content.deleted))
         case "set_offsets":
             return SetOffsets(offsets_from_proto(content.offsets))
         case "classic":
-            return SetClassic(classic_from_proto(content))
+            return SetClassicMembers(classic_members_from_proto(content))
         case _:
             return from_message(_CLASSES[name], content)
 
 
-def classic_to_proto(members: ClassicMembers | None) -> groups_pb2.ClassicGroup:
+def classic_members_to_proto(members: ClassicMembers | None) -> groups_pb2.ClassicGroup:
     return groups_pb2.ClassicGroup.FromString(b"" if members is None else members.content)
 
 
-def classic_from_proto(message: groups_pb2.ClassicGroup) -> ClassicMembers | None:
+def classic_members_from_proto(message: groups_pb2.ClassicGroup) -> ClassicMembers | None:
     if not message.members:
         return None
     names = frozenset(member.member_id for member in message.members)
     return ClassicMembers(message.generation, names, message.SerializeToString())
 
 
-def facts_to_proto(facts: Iterable[TopicMetadata]) -> list[groups_pb2.TopicFacts]:
+def topic_metadata_to_proto(facts: Iterable[TopicMetadata]) -> list[groups_pb2.TopicFacts]:
     return [
         groups_pb2.TopicFacts(
             name=topic.name,
@@ -364,25 +365,25 @@ def facts_to_proto(facts: Iterable[TopicMetadata]) -> list[groups_pb2.TopicFacts
     ]
 
 
-def facts_from_proto(messages: Iterable[groups_pb2.TopicFacts]) -> tuple[TopicMetadata, ...]:
+def topic_metadata_from_proto(messages: Iterable[groups_pb2.TopicFacts]) -> tuple[TopicMetadata, ...]:
     return tuple(
         from_message(TopicMetadata, message, racks=tuple(frozenset(racks.racks) for racks in message.racks))
         for message in messages
     )
 
 
-def key_to_proto(key: TopicPartition) -> groups_pb2.PartitionKey:
+def topic_partition_to_proto(key: TopicPartition) -> groups_pb2.PartitionKey:
     return groups_pb2.PartitionKey(topic_id=key.topic_id, partition=key.partition)
 
 
-def key_from_proto(message: groups_pb2.PartitionKey) -> TopicPartition:
+def topic_partition_from_proto(message: groups_pb2.PartitionKey) -> TopicPartition:
     return TopicPartition(message.topic_id, message.partition)
 
 
 def offsets_to_proto(offsets: Iterable[tuple[TopicPartition, Position]]) -> list[groups_pb2.OffsetToSet]:
     return [
         groups_pb2.OffsetToSet(
-            partition=key_to_proto(key),
+            partition=topic_partition_to_proto(key),
             offset=position.offset,
             metadata=position.metadata,
             leader_epoch=position.leader_epoch,
@@ -393,6 +394,9 @@ def offsets_to_proto(offsets: Iterable[tuple[TopicPartition, Position]]) -> list
 
 def offsets_from_proto(messages: Iterable[groups_pb2.OffsetToSet]) -> tuple[tuple[TopicPartition, Position], ...]:
     return tuple(
-        (key_from_proto(message.partition), Position(message.offset, message.metadata, message.leader_epoch))
+        (
+            topic_partition_from_proto(message.partition),
+            Position(message.offset, message.metadata, message.leader_epoch),
+        )
         for message in messages
     )

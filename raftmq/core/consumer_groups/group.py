@@ -19,7 +19,7 @@ from dataclasses import replace
 
 from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.assignors import Assignment, assign
-from raftmq.core.consumer_groups.classic_subscriptions import subscribes
+from raftmq.core.consumer_groups.classic_subscriptions import has_subscriber
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
 from raftmq.core.consumer_groups.types import (
@@ -102,7 +102,7 @@ class ConsumerGroup:
     def uses_topic(self, topic_id: int, name: str) -> bool:
         """Whether a member subscribes to the topic, or has yet to give up a partition of it."""
         if self.classic is not None:
-            return subscribes(self.classic, name)
+            return has_subscriber(self.classic, name)
         is_owned = any(key.topic_id == topic_id for key in self.owners)
         return is_owned or any(name in member.topics for member in self.members.values())
 
@@ -110,17 +110,17 @@ class ConsumerGroup:
 
     def assigned_partitions(self, member_id: str) -> tuple[TopicPartition, ...]:
         """Return the partitions that the member may read."""
-        return self._member_view(member_id)[0]
+        return self._assigned_and_revoked(member_id)[0]
 
     def partitions_to_revoke(self, member_id: str) -> tuple[TopicPartition, ...]:
         """Return the partitions that the member must give up and has not confirmed yet."""
-        return self._member_view(member_id)[1]
+        return self._assigned_and_revoked(member_id)[1]
 
     def is_settled(self, member_id: str) -> bool:
         """Return whether the member has finished rebalancing: it has its full target assignment and nothing
         to give up.
         """
-        assigned, revoking = self._member_view(member_id)
+        assigned, revoking = self._assigned_and_revoked(member_id)
         return len(assigned) == self._shares[member_id] and not revoking
 
     def member(self, member_id: str, instance_id: str = "") -> Member:
@@ -138,7 +138,7 @@ class ConsumerGroup:
             field="member_id",
         )
 
-    def _member_view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
+    def _assigned_and_revoked(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
         if not self._views:
             partitions_by_member: dict[str, tuple[list[TopicPartition], list[TopicPartition]]] = {}
             for key, owner in sorted(self.owners.items()):
@@ -186,7 +186,7 @@ class ConsumerGroup:
         self.members[member.member_id] = member
         self.assignor = chosen
         self._elect_assignor(holder)
-        self._assign()
+        self._compute_target_assignment()
 
     def _count_assignor_votes(self) -> Counter[int]:
         """Count the members that ask for each assignor, beginning with the newest member."""
@@ -202,7 +202,7 @@ class ConsumerGroup:
         elif gone is not None and gone.vote:
             self.assignor = Assignor.STICKY
 
-    def expect_room(self, member: Member) -> None:
+    def check_subscription_limit(self, member: Member) -> None:
         """Raise PreconditionFailed if adding `member` would exceed the group's limit on topic subscriptions."""
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
@@ -217,7 +217,7 @@ class ConsumerGroup:
         member = self.member(member_id)
         del self.members[member_id]
         self._elect_assignor(member)
-        self._assign()
+        self._compute_target_assignment()
 
     def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
         """Record that a member has stopped reading the revoked `partitions`, so that they can be reassigned. `epoch` is
@@ -232,7 +232,7 @@ class ConsumerGroup:
             if key in revoking and self.owners[key].revoked <= epoch:
                 revoking.discard(key)
                 del self.owners[key]
-        self._settle()
+        self._reconcile_ownership()
 
     def on_topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
         """Update the metadata of the subscribed topics, and drop the committed offsets of the `deleted` topics. Return
@@ -249,10 +249,12 @@ class ConsumerGroup:
         self.owners = {key: owner for key, owner in self.owners.items() if key.topic_id not in gone}
         self._views = {}  # a topic without readers has no metadata here, but may still have an owner
         if self.facts != before:
-            self._assign()
+            self._compute_target_assignment()
         return lost
 
-    def begin_added(self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int) -> list[TopicPartition]:
+    def start_new_partitions_at_zero(
+        self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int
+    ) -> list[TopicPartition]:
         """Commit offset 0 for each new partition of a topic that the group already read, and return those partitions.
 
         With start "latest", a member would otherwise skip the records that were sent to these partitions before they
@@ -294,7 +296,7 @@ class ConsumerGroup:
         for topic in facts:
             self.facts[topic.name] = topic
 
-    def _assign(self) -> None:
+    def _compute_target_assignment(self) -> None:
         """Start a new group epoch and compute the target assignment, after the members or topics changed."""
         self.epoch += 1
         read = {name for member in self.members.values() for name in member.topics}
@@ -303,9 +305,9 @@ class ConsumerGroup:
         # Start from the current owners, and from the targets of unowned partitions, so that assignments stay sticky.
         before = {**self.target, **{key: owner.member_id for key, owner in self.owners.items()}}
         self.target = assign(self.assignor, members, self.facts.values(), before)
-        self._settle()
+        self._reconcile_ownership()
 
-    def _settle(self) -> None:
+    def _reconcile_ownership(self) -> None:
         """Release the partitions of departed members, and give each unowned partition to the member that has it in the
         target assignment.
         """
@@ -333,7 +335,7 @@ class ConsumerGroup:
         member_id = change.member_id
         epoch = change.epoch
         producer_id = change.producer_id
-        self.expect_committer(member_id)
+        self.check_may_commit(member_id)
         if self.classic is None and member_id and epoch > self.epoch:
             raise StaleMember(
                 f"member epoch {epoch} is newer than the current epoch of consumer group {self.name}",
@@ -372,7 +374,7 @@ class ConsumerGroup:
             self._count(key, position, log_tick, wall_ms)
         return [key for key, _ in taken]
 
-    def expect_committer(self, member_id: str) -> None:
+    def check_may_commit(self, member_id: str) -> None:
         """Raise UnknownMember or GroupNotEmpty unless `member_id` may commit offsets. An empty id stands for a consumer
         outside the group.
         """
@@ -384,16 +386,16 @@ class ConsumerGroup:
                 f"consumer group {self.name} has active members, so only a member may commit offsets", field="member_id"
             )
 
-    def expect_owner(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
+    def check_owns_partitions(self, member_id: str, epoch: int, keys: Iterable[TopicPartition]) -> None:
         """Raise UnknownMember or StaleMember unless the member, at member epoch `epoch`, may commit offsets for all of
         these partitions.
         """
-        self.expect_committer(member_id)
+        self.check_may_commit(member_id)
         for key in keys:
             if (error := self._commit_error(member_id, epoch, key)) is not None:
                 raise error
 
-    def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
+    def check_offset_metadata_limit(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
         """Raise PreconditionFailed if committing the `wanted` offsets would exceed the limit on the total size of the
         metadata strings that are stored with the group's offsets.
         """
@@ -432,7 +434,7 @@ class ConsumerGroup:
         """Return the error that prevents replacing the committed offset `current` with `position`, or None."""
         if current is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
-            if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
+            if may_be_full and key not in self.pending and len(self._partitions_with_offsets()) >= OFFSETS_MAX:
                 return PreconditionFailed(
                     f"consumer group {self.name} has reached the limit of {OFFSETS_MAX} committed offsets"
                 )
@@ -445,7 +447,7 @@ class ConsumerGroup:
             )
         return None
 
-    def _keys(self) -> Collection[TopicPartition]:
+    def _partitions_with_offsets(self) -> Collection[TopicPartition]:
         """Return the partitions with a committed offset, including offsets of open transactions."""
         return self.offsets.keys() | set(self.pending) if self.pending else self.offsets.keys()
 
@@ -453,8 +455,8 @@ class ConsumerGroup:
         """Reset offsets, overriding earlier commits and open transactions. Raises GroupNotEmpty or
         PreconditionFailed.
         """
-        self.expect_empty()
-        if len({*self._keys(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
+        self.check_empty()
+        if len({*self._partitions_with_offsets(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
             raise PreconditionFailed(f"consumer group {self.name} can have at most {OFFSETS_MAX} committed offsets")
         self.pending.forget(key for key, _ in wanted)
         for key, position in wanted:
@@ -462,22 +464,22 @@ class ConsumerGroup:
 
     def delete_offsets(self, partitions: Collection[TopicPartition], unread_in: int = 0) -> None:
         """Delete committed and pending offsets. Raises GroupNotEmpty."""
-        self.expect_unread(unread_in)
+        self.check_no_new_readers(unread_in)
         for key in partitions:
             self.offsets.pop(key, None)
         self.pending.forget(partitions)
 
     def start_expiry_timer(self, log_tick: int) -> None:
         """Start the expiry timer of an empty consumer group, unless it is running. Raises GroupNotEmpty."""
-        self.expect_empty()
+        self.check_empty()
         self.resting_since = self.resting_since or max(1, log_tick)
 
-    def expect_forgotten(self, resting_since: int, as_of: int) -> None:
+    def check_may_expire(self, resting_since: int, as_of: int) -> None:
         """Check that the consumer group may be expired: it has been empty since `resting_since`, and has had no offset
         commit after `as_of`. Raises GroupNotEmpty or PreconditionFailed otherwise.
         """
-        self.expect_empty()
-        if self.resting_since != resting_since or self.last_committed > as_of:
+        self.check_empty()
+        if self.resting_since != resting_since or self.last_commit_tick > as_of:
             raise PreconditionFailed(
                 f"consumer group {self.name} cannot be expired because a member has joined or offsets were committed "
                 "since it became idle",
@@ -485,21 +487,21 @@ class ConsumerGroup:
             )
 
     @property
-    def last_committed(self) -> int:
+    def last_commit_tick(self) -> int:
         """The time of the consumer group's latest offset commit, on the monotonic clock that log entries carry, or 0 if
         it has no committed offsets.
         """
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
-    def expect_unread(self, unread_in: int) -> None:
+    def check_no_new_readers(self, unread_in: int) -> None:
         """Check that no consumer can have started reading a topic whose offsets are about to be deleted. `unread_in` is
         the consumer group generation in which no member read the topic. Raises GroupNotEmpty if the generation has
         changed since then and the group has members.
         """
         if unread_in != self.generation:
-            self.expect_empty()
+            self.check_empty()
 
-    def expect_decided(self) -> None:
+    def check_no_pending_offsets(self) -> None:
         """Raise NotReady while an open transaction has committed offsets in this consumer group."""
         if self.pending:
             raise NotReady(
@@ -507,12 +509,12 @@ class ConsumerGroup:
                 field="group",
             )
 
-    def expect_empty(self) -> None:
+    def check_empty(self) -> None:
         """Raise GroupNotEmpty if the consumer group has members."""
         if self.size:
             raise GroupNotEmpty(f"consumer group {self.name} has {self.size} members: stop them first", field="group")
 
-    def set_classic(self, members: ClassicMembers | None) -> None:
+    def set_classic_members(self, members: ClassicMembers | None) -> None:
         """Set the members that use Kafka's protocol. Raises GroupNotEmpty if the group has gRPC members."""
         if self.members:
             raise GroupNotEmpty(

@@ -40,19 +40,19 @@ class PendingOffsets:
         self.changed: set[ProducerId] = set()
         """The producers whose offsets have changed since they were stored."""
         self._offsets: dict[ProducerId, dict[TopicPartition, Position]] = {}
-        self._producers: dict[TopicPartition, set[ProducerId]] = {}
+        self._producers_by_partition: dict[TopicPartition, set[ProducerId]] = {}
 
     def __len__(self) -> int:
         """Return the number of partitions with a pending offset."""
-        return len(self._producers)
+        return len(self._producers_by_partition)
 
     def __contains__(self, key: TopicPartition) -> bool:
         """Return whether an open transaction has a pending offset for this partition."""
-        return key in self._producers
+        return key in self._producers_by_partition
 
     def __iter__(self) -> Iterator[TopicPartition]:
         """Iterate over the partitions with a pending offset, each once and in no particular order."""
-        return iter(self._producers)
+        return iter(self._producers_by_partition)
 
     def for_producer(self, producer_id: ProducerId) -> Mapping[TopicPartition, Position]:
         """Return the offsets that this producer's open transaction has committed, if any."""
@@ -60,7 +60,7 @@ class PendingOffsets:
 
     def lowest(self, key: TopicPartition) -> int:
         """Return the lowest pending offset of a partition."""
-        return min(self._offsets[producer_id][key].offset for producer_id in self._producers[key])
+        return min(self._offsets[producer_id][key].offset for producer_id in self._producers_by_partition[key])
 
     def metadata_size(self) -> int:
         """Return the total length of all pending offset metadata, in characters."""
@@ -69,19 +69,19 @@ class PendingOffsets:
     def put(self, producer_id: ProducerId, key: TopicPartition, position: Position) -> None:
         """Record an offset that this producer's transaction has committed."""
         self._offsets.setdefault(producer_id, {})[key] = position
-        self._producers.setdefault(key, set()).add(producer_id)
+        self._producers_by_partition.setdefault(key, set()).add(producer_id)
         self.changed.add(producer_id)
 
     def note_committed(self, key: TopicPartition, offset: int) -> None:
         """Record that `offset` is now the committed offset, and discard the pending offsets at or below it."""
-        for producer_id in sorted(self._producers.get(key, ())):
+        for producer_id in sorted(self._producers_by_partition.get(key, ())):
             if self._offsets[producer_id][key].offset <= offset:
                 self._remove(producer_id, key)
 
     def forget(self, keys: Iterable[TopicPartition]) -> None:
         """Discard the pending offsets of these partitions, whether their transactions later commit or abort."""
         for key in keys:
-            for producer_id in sorted(self._producers.get(key, ())):
+            for producer_id in sorted(self._producers_by_partition.get(key, ())):
                 self._remove(producer_id, key)
 
     def take(self, producer_id: ProducerId) -> list[tuple[TopicPartition, Position]]:
@@ -93,13 +93,13 @@ class PendingOffsets:
 
     def _remove(self, producer_id: ProducerId, key: TopicPartition) -> None:
         offsets = self._offsets[producer_id]
-        producers = self._producers[key]
+        producers = self._producers_by_partition[key]
         del offsets[key]
         producers.discard(producer_id)
         if not offsets:
             del self._offsets[producer_id]
         if not producers:
-            del self._producers[key]
+            del self._producers_by_partition[key]
         self.changed.add(producer_id)
 
 
@@ -114,7 +114,7 @@ class ProducerEpoch:
     last_end: int = 0
     """The number of the last transaction marker in this epoch, or 0 if no marker had one."""
 
-    def expect_turn(self, epoch: int, *, is_open: bool) -> None:
+    def check_may_commit(self, epoch: int, *, is_open: bool) -> None:
         """Raise FencedProducer if `epoch` is stale, or NotReady if the producer's previous transaction is still
         open.
         """

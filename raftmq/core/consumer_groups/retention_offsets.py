@@ -17,7 +17,7 @@ LEFT = Offset(2**63 - 1)
 
 
 @frozen
-class Consumers:
+class ConsumerProgress:
     """A summary of the consumer groups that read one partition."""
 
     lowest: Offset | None = None
@@ -37,32 +37,34 @@ class Consumers:
         return self.lowest if self.slowest is None else self.slowest
 
 
-NOBODY = Consumers()
+NOBODY = ConsumerProgress()
 
 
-def consumers_of(
+def progress_by_partition(
     groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
-) -> dict[TopicPartition, Consumers]:
+) -> dict[TopicPartition, ConsumerProgress]:
     """Return a summary of consumer group progress for each partition of the given topics.
 
     Only partitions that a group reads or has an offset in are included.
 
     `names` maps topic ids to names. Without it, no group counts as having left a topic.
     """
-    consumers: dict[TopicPartition, Consumers] = {}
+    consumers: dict[TopicPartition, ConsumerProgress] = {}
     for group in sorted(groups, key=lambda group: group.name):
         left = {at for at in topic_ids if at in names and group.size and not group.uses_topic(at, names[at])}
         for key, offset in _lowest_offsets(group):
             if key.topic_id in topic_ids:
                 group_consumers = (
-                    Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
+                    ConsumerProgress(offset, slowest=LEFT)
+                    if key.topic_id in left
+                    else ConsumerProgress(offset, False, group.name)
                 )
                 consumers[key] = merge_progress(consumers.get(key, NOBODY), group_consumers)
         for topic in group.facts.values():
             if topic.topic_id in topic_ids:
                 for key in topic.all_partitions():
                     if key not in group.offsets and key not in group.pending:
-                        consumers[key] = merge_progress(consumers.get(key, NOBODY), Consumers(is_awaited=True))
+                        consumers[key] = merge_progress(consumers.get(key, NOBODY), ConsumerProgress(is_awaited=True))
     return consumers
 
 
@@ -75,10 +77,10 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
     yield from ((key, Offset(pending.lowest(key))) for key in pending if key not in group.offsets)
 
 
-def merge_progress(first: Consumers, other: Consumers) -> Consumers:
+def merge_progress(first: ConsumerProgress, other: ConsumerProgress) -> ConsumerProgress:
     """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
     lowest = min((consumers.lowest for consumers in (first, other) if consumers.lowest is not None), default=None)
     behind = [consumers for consumers in (first, other) if consumers.slowest_offset is not None]
     last = min(behind, key=lambda consumers: consumers.slowest_offset or 0, default=NOBODY)
     slowest = None if last.slowest_offset == lowest else last.slowest_offset
-    return Consumers(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest)
+    return ConsumerProgress(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest)

@@ -32,17 +32,17 @@ def encode_group(group: ConsumerGroup) -> bytes:
     row = groups_pb2.ConsumerGroupRow(
         epoch=group.epoch,
         assignor=group.assignor,
-        facts=commands.facts_to_proto(topic for _, topic in sorted(group.facts.items())),
+        facts=commands.topic_metadata_to_proto(topic for _, topic in sorted(group.facts.items())),
         resting_since=group.resting_since,
     )
     if group.classic is not None:
-        row.classic.CopyFrom(commands.classic_to_proto(group.classic))
+        row.classic.CopyFrom(commands.classic_members_to_proto(group.classic))
     for _, member in sorted(group.members.items()):
         row.members.add(**to_fields(member))
     for key in sorted(group.owners.keys() | group.target.keys()):
         owner = group.owners.get(key)
         row.owners.add(
-            partition=commands.key_to_proto(key),
+            partition=commands.topic_partition_to_proto(key),
             owner="" if owner is None else owner.member_id,
             since=0 if owner is None else owner.since,
             revoked=0 if owner is None else owner.revoked,
@@ -59,11 +59,11 @@ def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
     group.epoch = row.epoch
     group.resting_since = row.resting_since
     group.assignor = Assignor(row.assignor)
-    group.classic = commands.classic_from_proto(row.classic)
-    group.facts = {topic.name: topic for topic in commands.facts_from_proto(row.facts)}
+    group.classic = commands.classic_members_from_proto(row.classic)
+    group.facts = {topic.name: topic for topic in commands.topic_metadata_from_proto(row.facts)}
     group.members = {member.member_id: from_message(Member, member) for member in row.members}
     for owned in row.owners:
-        partition = commands.key_from_proto(owned.partition)
+        partition = commands.topic_partition_from_proto(owned.partition)
         if not {owned.owner, owned.target} - {""} <= group.members.keys():
             raise ValueError(f"{partition} is assigned to a consumer that is not a member of the group")
         if owned.owner:
@@ -79,7 +79,7 @@ def offset_key(name: str, partition: TopicPartition) -> bytes:
 
 def decode_offset_key(key: bytes) -> tuple[str, TopicPartition]:
     """Decode the storage key of a committed offset. Raises ValueError or struct.error if it is invalid."""
-    name, rest = _split(key, _PARTITION)
+    name, rest = _split_storage_key(key, _PARTITION)
     return name, TopicPartition(*rest)
 
 
@@ -91,7 +91,7 @@ def decode_producer_key(key: bytes) -> tuple[str, ProducerId]:
     """Decode the storage key of a transactional producer's state. Raises ValueError or struct.error if it is
     invalid.
     """
-    name, (producer_id,) = _split(key, _PRODUCER)
+    name, (producer_id,) = _split_storage_key(key, _PRODUCER)
     return name, ProducerId(producer_id)
 
 
@@ -100,7 +100,7 @@ def _group_key_prefix(name: str) -> bytes:
     return _LENGTH.pack(len(group)) + group
 
 
-def _split(key: bytes, rest: struct.Struct) -> tuple[str, tuple[int, ...]]:
+def _split_storage_key(key: bytes, rest: struct.Struct) -> tuple[str, tuple[int, ...]]:
     (length,) = _LENGTH.unpack_from(key)
     end = _LENGTH.size + length
     if len(key) != end + rest.size:

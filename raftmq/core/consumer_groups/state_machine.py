@@ -87,7 +87,7 @@ class GroupsMachine(StateMachine):
         for group in self.groups.values():
             group.pending.changed.clear()
 
-    def take_rows(self) -> list[StateRow]:
+    def take_changed_rows(self) -> list[StateRow]:
         """Return the key-value pairs of persisted state that changed since the last call, in key order. They must be
         written to disk atomically.
         """
@@ -161,7 +161,7 @@ class GroupsMachine(StateMachine):
         """Apply a committed entry and return the result of each consumer group change in it. If it raises PoisonEntry,
         nothing changed.
         """
-        self._check_next(entry)
+        self._check_next_entry(entry)
         if entry.kind is EntryKind.DATA or entry.base_offset:
             raise poison_entry_error(entry, "holds records, which are not allowed in a group coordinator's log")
         command = None
@@ -171,37 +171,37 @@ class GroupsMachine(StateMachine):
             except PoisonEntry as error:
                 raise poison_entry_error(entry, f"holds {error}") from None
         # Nothing below can fail.
-        self._forget_producers(entry.log_tick)
+        self._forget_expired_producers(entry.log_tick)
         results: list[Result] = []
         match command:
-            case commands.Trim(index):
+            case commands.TrimRaftLog(index):
                 self.raft_start = max(self.raft_start, min(index, entry.index))
             case commands.Changes(changes):
-                results = [self._change(name, change, entry) for name, change in changes]
+                results = [self._apply_change(name, change, entry) for name, change in changes]
         self.applied_index = entry.index
         self.log_tick = entry.log_tick
         self.wall_ms = WallMs(entry.wall_ms)
         return results
 
-    def _change(self, name: str, change: Change, entry: LogEntry) -> Result:
+    def _apply_change(self, name: str, change: Change, entry: LogEntry) -> Result:
         """Apply one consumer group change. A rejected change leaves the state as it was."""
         if isinstance(change, commands.EndTransaction):
             self._end_transaction(name, change, entry)
             return None
         try:
             self._check_producer_epoch(name, change)
-            group = self._group(name, change)
-            result = self._decide(group, change, entry)
+            group = self._get_or_create_group(name, change)
+            result = self._dispatch_change(group, change, entry)
         except RaftmqError as error:
             return error
         self.groups[name] = group
         if not isinstance(change, commands.Commit | commands.SetOffsets) or group.is_new:
             self._dirty.add(name)
         group.is_new = False
-        self._settle(name, group)
+        self._mark_dirty_or_drop(name, group)
         return result
 
-    def _settle(self, name: str, group: ConsumerGroup) -> None:
+    def _mark_dirty_or_drop(self, name: str, group: ConsumerGroup) -> None:
         """Mark the consumer group's changes to be written to disk, and drop the group if it has no members and no
         offsets.
         """
@@ -221,9 +221,11 @@ class GroupsMachine(StateMachine):
             return
         producer = self.producers.get((name, change.producer_id))
         if producer is not None:
-            producer.expect_turn(change.producer_epoch, is_open=self._is_open(name, change.producer_id))
+            producer.check_may_commit(
+                change.producer_epoch, is_open=self._has_open_transaction(name, change.producer_id)
+            )
 
-    def _is_open(self, name: str, producer_id: ProducerId) -> bool:
+    def _has_open_transaction(self, name: str, producer_id: ProducerId) -> bool:
         group = self.groups.get(name)
         return group is not None and bool(group.pending.for_producer(producer_id))
 
@@ -246,7 +248,7 @@ class GroupsMachine(StateMachine):
         producer_id = end.producer_id
         group = self.groups.get(name)
         producer = self.producers.get((name, producer_id))
-        is_open = self._is_open(name, producer_id)
+        is_open = self._has_open_transaction(name, producer_id)
         if producer and producer.has_applied_marker(
             end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
         ):
@@ -255,15 +257,15 @@ class GroupsMachine(StateMachine):
         if group is not None:
             counting = group.end_transaction(producer_id, entry.log_tick, entry.wall_ms, commit=end.commit)
             self._dirty_offsets.update((name, key) for key in counting)
-            self._settle(name, group)
+            self._mark_dirty_or_drop(name, group)
 
-    def _forget_producers(self, log_tick: int) -> None:
+    def _forget_expired_producers(self, log_tick: int) -> None:
         """Forget expired producers that have no open transaction."""
         gone: list[tuple[str, ProducerId]] = []
         for producer_key, producer in self.producers.items():
             if log_tick - producer.log_tick < EXPIRY_MS:
                 break
-            if not self._is_open(*producer_key):
+            if not self._has_open_transaction(*producer_key):
                 gone.append(producer_key)
         for producer_key in gone:
             del self.producers[producer_key]
@@ -271,12 +273,12 @@ class GroupsMachine(StateMachine):
 
     # -- groups ----------------------------------------------------------------------------------------------------
 
-    def _group(self, name: str, change: Change) -> ConsumerGroup:
+    def _get_or_create_group(self, name: str, change: Change) -> ConsumerGroup:
         group = self.groups.get(name)
         if group is not None:
             return group
         match change:
-            case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
+            case commands.Join() | commands.SetOffsets() | commands.SetClassicMembers() | commands.Commit(member_id=""):
                 if len(self.groups) >= GROUPS_MAX:
                     raise PreconditionFailed(
                         f"the group coordinator has reached the limit of {GROUPS_MAX} consumer groups", field="group"
@@ -287,7 +289,7 @@ class GroupsMachine(StateMachine):
             case _:
                 raise UnknownGroup(f"there is no consumer group {name}", field="group")
 
-    def expect_possible(self, name: str, change: Change) -> None:
+    def validate_change(self, name: str, change: Change) -> None:
         """Validate a consumer group change before it is proposed, by raising the error that applying it would cause.
 
         This also checks the limits on what replicas hold. The coordinator enforces those, not the log, so concurrent
@@ -296,62 +298,62 @@ class GroupsMachine(StateMachine):
         if isinstance(change, commands.EndTransaction):
             return
         self._check_producer_epoch(name, change)
-        group = self._group(name, change)
+        group = self._get_or_create_group(name, change)
         match change:
             case commands.Join(member):
-                group.expect_room(member)
-            case commands.Leave(member_id) | commands.Expire(member_id) | commands.ConfirmRevocation(member_id):
+                group.check_subscription_limit(member)
+            case commands.Leave(member_id) | commands.ExpireMember(member_id) | commands.ConfirmRevocation(member_id):
                 group.member(member_id)
             case commands.Commit(member_id, _, offsets):
-                group.expect_committer(member_id)
-                group.expect_room_beside(offsets)
+                group.check_may_commit(member_id)
+                group.check_offset_metadata_limit(offsets)
             case commands.SetOffsets(offsets):
-                group.expect_empty()
-                group.expect_room_beside(offsets)
+                group.check_empty()
+                group.check_offset_metadata_limit(offsets)
             case commands.DeleteOffsets(_, unread_in):
-                group.expect_unread(unread_in)
+                group.check_no_new_readers(unread_in)
             case commands.DeleteGroup() | commands.MarkEmpty() | commands.ExpireGroup():
-                group.expect_empty()
+                group.check_empty()
                 if not isinstance(change, commands.MarkEmpty):
-                    group.expect_decided()
+                    group.check_no_pending_offsets()
 
-    def _decide(self, group: ConsumerGroup, change: Change, entry: LogEntry) -> Result:
+    def _dispatch_change(self, group: ConsumerGroup, change: Change, entry: LogEntry) -> Result:
         match change:
             case commands.Join(member, assignor, facts):
                 before = dict(group.facts)
                 group.join(member, assignor, facts)
-                self._begin_added(group, before, entry)
-            case commands.Leave(member_id) | commands.Expire(member_id):
+                self._start_new_partitions_at_zero(group, before, entry)
+            case commands.Leave(member_id) | commands.ExpireMember(member_id):
                 group.leave(member_id)
             case commands.ConfirmRevocation(member_id, epoch, partitions):
                 group.confirm(member_id, epoch, partitions)
             case commands.Commit():
-                return self._commit(group, change, entry)
+                return self._commit_offsets(group, change, entry)
             case commands.TopicsChanged(facts, deleted):
                 before = dict(group.facts)
                 lost = group.on_topics_changed(facts, deleted)
                 self._dirty_offsets.update((group.name, key) for key in lost)
-                self._begin_added(group, before, entry)
+                self._start_new_partitions_at_zero(group, before, entry)
             case commands.SetOffsets(offsets):
                 group.set_offsets(offsets, entry.log_tick, entry.wall_ms)
                 self._dirty_offsets.update((group.name, key) for key, _ in offsets)
             case commands.DeleteOffsets(partitions, unread_in):
                 group.delete_offsets(partitions, unread_in)
                 self._dirty_offsets.update((group.name, key) for key in partitions)
-            case commands.SetClassic(members):
-                group.set_classic(members)
+            case commands.SetClassicMembers(members):
+                group.set_classic_members(members)
             case commands.MarkEmpty():
                 group.start_expiry_timer(entry.log_tick)
             case commands.DeleteGroup() | commands.ExpireGroup():
-                group.expect_empty()
-                group.expect_decided()
+                group.check_empty()
+                group.check_no_pending_offsets()
                 if isinstance(change, commands.ExpireGroup):
-                    group.expect_forgotten(change.resting_since, change.as_of)
+                    group.check_may_expire(change.resting_since, change.as_of)
                 self._dirty_offsets.update((group.name, key) for key in group.offsets)
                 group.offsets.clear()
         return None
 
-    def _commit(self, group: ConsumerGroup, change: commands.Commit, entry: LogEntry) -> Result:
+    def _commit_offsets(self, group: ConsumerGroup, change: commands.Commit, entry: LogEntry) -> Result:
         results = group.commit(change, entry.log_tick, entry.wall_ms)
         committed = [key for (key, _), error in zip(change.offsets, results, strict=True) if error is None]
         if not change.producer_id:
@@ -360,6 +362,8 @@ class GroupsMachine(StateMachine):
             self._note_producer_activity(group.name, change.producer_id, change.producer_epoch, entry)
         return results
 
-    def _begin_added(self, group: ConsumerGroup, before: Mapping[str, TopicMetadata], entry: LogEntry) -> None:
-        added = group.begin_added(before, entry.log_tick, entry.wall_ms)
+    def _start_new_partitions_at_zero(
+        self, group: ConsumerGroup, before: Mapping[str, TopicMetadata], entry: LogEntry
+    ) -> None:
+        added = group.start_new_partitions_at_zero(before, entry.log_tick, entry.wall_ms)
         self._dirty_offsets.update((group.name, key) for key in added)

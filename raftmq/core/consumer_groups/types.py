@@ -16,7 +16,7 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-def numbers_by_topic(keys: Iterable[TopicPartition]) -> dict[int, list[int]]:
+def partition_numbers_by_topic(keys: Iterable[TopicPartition]) -> dict[int, list[int]]:
     numbers: dict[int, list[int]] = {}
     for topic_id, partition in keys:
         numbers.setdefault(topic_id, []).append(partition)

@@ -1,5 +1,5 @@
 """Message routing from exchanges to topics, as pure functions of the metadata image. See README.md."""
 
-from raftmq.core.exchanges.router import Route, Router, Step
+from raftmq.core.exchanges.router import Route, RouteHop, Router
 
-__all__ = ["Route", "Router", "Step"]
+__all__ = ["Route", "RouteHop", "Router"]

@@ -38,7 +38,7 @@ def hashed_headers(label: str) -> tuple[str, ...]:
         return ()
 
 
-def choose(
+def choose_binding(
     exchange: ExchangeRecord, bindings: Iterable[Binding], routing_key: str, headers: Mapping[str, Collection[bytes]]
 ) -> list[Binding]:
     """Return the one of `bindings` that gets a record, or none if there are none. All records that lack the hashed

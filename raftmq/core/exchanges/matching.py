@@ -28,17 +28,17 @@ Headers = Mapping[str, Collection[bytes]]
 """A record's headers: the values of each name."""
 
 
-def words_of(key: str) -> Sequence[str]:
+def split_routing_key(key: str) -> Sequence[str]:
     return key.split(".") if key else ()
 
 
 class Matcher:
     def __init__(self, exchange: ExchangeRecord) -> None:
         self.exchange = exchange
-        self._direct: dict[str, dict[Binding, None]] = {}
-        self._root = _Place()
+        self._bindings_by_routing_key: dict[str, dict[Binding, None]] = {}
+        self._trie_root = _TrieNode()
         self._by_header = _HeaderIndex()
-        self._positions = count()
+        self._position_counter = count()
         for binding in exchange.bindings:
             self._add(binding)
 
@@ -63,40 +63,43 @@ class Matcher:
         """Return the matching bindings, in the order in which they were added."""
         match self.exchange.kind:
             case ExchangeKind.DIRECT:
-                return list(self._direct.get(routing_key, ()))
+                return list(self._bindings_by_routing_key.get(routing_key, ()))
             case ExchangeKind.FANOUT:
                 return list(self.exchange.bindings)
             case ExchangeKind.TOPIC:
-                return [binding for _, binding in sorted(_matching_bindings(self._root, words_of(routing_key)))]
+                return [
+                    binding
+                    for _, binding in sorted(_matching_bindings(self._trie_root, split_routing_key(routing_key)))
+                ]
             case ExchangeKind.HEADERS:
                 return self._by_header.matching_bindings(headers)
             case ExchangeKind.CONSISTENT_HASH:
-                return consistent_hash.choose(self.exchange, self.exchange.bindings, routing_key, headers)
+                return consistent_hash.choose_binding(self.exchange, self.exchange.bindings, routing_key, headers)
 
     def _add(self, binding: Binding) -> None:
         if self.exchange.kind is ExchangeKind.DIRECT:
-            self._direct.setdefault(binding.routing_key, {})[binding] = None
+            self._bindings_by_routing_key.setdefault(binding.routing_key, {})[binding] = None
         elif self.exchange.kind is ExchangeKind.TOPIC:
-            self._root.add(binding, next(self._positions))
+            self._trie_root.add(binding, next(self._position_counter))
         elif self.exchange.kind is ExchangeKind.HEADERS:
-            self._by_header.add(binding, next(self._positions))
+            self._by_header.add(binding, next(self._position_counter))
 
     def _remove(self, binding: Binding) -> None:
         if self.exchange.kind is ExchangeKind.DIRECT:
-            del self._direct[binding.routing_key][binding]
-            if not self._direct[binding.routing_key]:
-                del self._direct[binding.routing_key]
+            del self._bindings_by_routing_key[binding.routing_key][binding]
+            if not self._bindings_by_routing_key[binding.routing_key]:
+                del self._bindings_by_routing_key[binding.routing_key]
         elif self.exchange.kind is ExchangeKind.TOPIC:
-            self._root.remove(binding, words_of(binding.routing_key))
+            self._trie_root.remove(binding, split_routing_key(binding.routing_key))
         elif self.exchange.kind is ExchangeKind.HEADERS:
             self._by_header.remove(binding)
 
 
 @dataclass(slots=True, eq=False)
-class _Place:
+class _TrieNode:
     """A node in the trie of binding patterns, with its children by next word and the bindings that end at it."""
 
-    next: dict[str, _Place] = field(default_factory=dict)
+    next: dict[str, _TrieNode] = field(default_factory=dict)
     ends: dict[Binding, int] = field(default_factory=dict)
     """The bindings that end here, each with a number that gives the order in which they were added."""
     repeats: bool = False
@@ -104,8 +107,8 @@ class _Place:
 
     def add(self, binding: Binding, position: int) -> None:
         place = self
-        for word in words_of(binding.routing_key):
-            place = place.next.setdefault(word, _Place(repeats=word == ANY_NUMBER))
+        for word in split_routing_key(binding.routing_key):
+            place = place.next.setdefault(word, _TrieNode(repeats=word == ANY_NUMBER))
         place.ends[binding] = position
 
     def remove(self, binding: Binding, words: Sequence[str]) -> None:
@@ -119,13 +122,13 @@ class _Place:
             del self.next[words[0]]
 
 
-def _matching_bindings(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
+def _matching_bindings(root: _TrieNode, words: Iterable[str]) -> list[tuple[int, Binding]]:
     """Return the bindings whose wildcard patterns match a routing key, given as its dot-separated `words`. Each comes
     with its position in the order in which the bindings were added.
     """
     places = _with_empty_matches(dict.fromkeys((root,)))
     for word in words:
-        following: dict[_Place, None] = {}
+        following: dict[_TrieNode, None] = {}
         for place in places:
             if place.repeats:
                 following[place] = None
@@ -137,7 +140,7 @@ def _matching_bindings(root: _Place, words: Iterable[str]) -> list[tuple[int, Bi
     return [(position, binding) for place in places for binding, position in place.ends.items()]
 
 
-def _with_empty_matches(places: dict[_Place, None]) -> dict[_Place, None]:
+def _with_empty_matches(places: dict[_TrieNode, None]) -> dict[_TrieNode, None]:
     """Extend the set of trie nodes `places` with those that a ``#`` wildcard reaches by matching zero words. The set is
     stored as a dict to keep its order stable.
     """
@@ -158,31 +161,33 @@ class _HeaderIndex:
     """
 
     def __init__(self) -> None:
-        self._listed: dict[tuple[str, bytes] | None, dict[Binding, int]] = {}
+        self._bindings_by_header: dict[tuple[str, bytes] | None, dict[Binding, int]] = {}
         """Bindings with their positions. Those without headers are under None."""
 
     def add(self, binding: Binding, position: int) -> None:
         keys: Sequence[tuple[str, bytes] | None] = binding.headers or (None,)
         if not binding.any:
-            keys = [min(keys, key=lambda key: len(self._listed.get(key, ())))]
+            keys = [min(keys, key=lambda key: len(self._bindings_by_header.get(key, ())))]
         for key in keys:
-            self._listed.setdefault(key, {})[binding] = position
+            self._bindings_by_header.setdefault(key, {})[binding] = position
 
     def remove(self, binding: Binding) -> None:
         for key in binding.headers or (None,):
-            if (listed := self._listed.get(key)) is not None:
+            if (listed := self._bindings_by_header.get(key)) is not None:
                 listed.pop(binding, None)
                 if not listed:
-                    del self._listed[key]
+                    del self._bindings_by_header[key]
 
     def matching_bindings(self, headers: Headers) -> list[Binding]:
-        candidates = dict(self._listed.get(None, {}))
+        candidates = dict(self._bindings_by_header.get(None, {}))
         for name, values in headers.items():
             for value in (b"", *values):
-                candidates.update(self._listed.get((name, value), ()))
-        return sorted((binding for binding in candidates if _has(headers, binding)), key=candidates.__getitem__)
+                candidates.update(self._bindings_by_header.get((name, value), ()))
+        return sorted(
+            (binding for binding in candidates if _matches_headers(headers, binding)), key=candidates.__getitem__
+        )
 
 
-def _has(headers: Headers, binding: Binding) -> bool:
+def _matches_headers(headers: Headers, binding: Binding) -> bool:
     matches = (name in headers and (not value or value in headers[name]) for name, value in binding.headers)
     return any(matches) if binding.any else all(matches)

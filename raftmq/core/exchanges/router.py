@@ -22,7 +22,7 @@ NAME_SHOWN = 100
 
 
 @frozen
-class Step:
+class RouteHop:
     """One hop of a record's route: the bindings of one exchange that match it, or the alternate exchange."""
 
     exchange: str
@@ -36,7 +36,7 @@ class Step:
 class Route:
     topics: tuple[str, ...]
     """Each destination once, in the order reached. Empty if the record is unroutable."""
-    steps: tuple[Step, ...]
+    steps: tuple[RouteHop, ...]
     rejection: str = ""
     """Why only SNS publishers may use this route, or empty if anyone may. A binding on such a route needs a filter or
     an envelope, and ignoring these or the binding would be a silent error. The route then has no `topics`.
@@ -81,7 +81,7 @@ class Router:
         reached: dict[str, None] = {exchange: None}
         turns = [exchange]
         topics: dict[str, None] = {}
-        steps: list[Step] = []
+        steps: list[RouteHop] = []
         for name in turns:
             is_hashed = self.exchanges[name].kind is ExchangeKind.CONSISTENT_HASH
             step = self.step(name, (routing_key,) if is_hashed else (routing_key, *more_keys), by_name)
@@ -96,11 +96,11 @@ class Router:
             return Route((), tuple(steps), error)
         return Route(tuple(topics), tuple(steps))
 
-    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
+    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> RouteHop:
         """Find the bindings of the exchange `name` that match a record, or its alternate exchange if none does."""
         matcher, exchange = self._matchers.get(name), self.exchanges[name]
         if matcher is None or matcher.exchange is not exchange:
             matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.for_new_version(exchange)
         fitting = tuple(binding for key in keys for binding in matcher.matching_bindings(key, headers))
         alternate = "" if fitting else exchange.effective_alternate
-        return Step(name, fitting, alternate if alternate and alternate in self.exchanges else "")
+        return RouteHop(name, fitting, alternate if alternate and alternate in self.exchanges else "")

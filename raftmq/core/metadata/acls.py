@@ -19,11 +19,11 @@ from raftmq.common.auth.acl_rules import (
     Resource,
     Rule,
     Rules,
-    is_group_name,
-    is_own,
+    is_internal_topic_name,
+    is_valid_group_name,
     operation_names,
 )
-from raftmq.common.auth.principals import foreign_name_problem, user_name_problem
+from raftmq.common.auth.principals import kafka_principal_hint, user_name_problem
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, PreconditionFailed
 
@@ -54,7 +54,7 @@ def add_rules(image: MetadataImage, added: Iterable[Rule], *, has_token_users: b
     already. `has_token_users` is passed to ``check_can_match``.
     """
     added = list(added)
-    changes = _changes(image.rules, added, operator.or_)
+    changes = _rule_change_events(image.rules, added, operator.or_)
     for position, rule in enumerate(added):
         existing_rule = _require_rule(image.rules, rule)
         if rule.allow & ~existing_rule.allow or rule.deny & ~existing_rule.deny:
@@ -70,10 +70,10 @@ def add_rules(image: MetadataImage, added: Iterable[Rule], *, has_token_users: b
 
 def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[RulesSet]:
     """Remove the permissions and denials in `removed`, ignoring any that are not set. Raises InvalidArgument."""
-    return _changes(image.rules, removed, lambda present, gone: present & ~gone)
+    return _rule_change_events(image.rules, removed, lambda present, gone: present & ~gone)
 
 
-def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
+def _rule_change_events(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
     """Return the metadata event that applies the `given` ACL rules, or no event if nothing would change. `combine` adds
     or removes the given permission bits in an existing rule.
     """
@@ -96,7 +96,7 @@ def check_rule(rule: Rule, field: str) -> None:
         raise InvalidArgument("a rule for the cluster resource must use '*' as its name", field=f"{field}.name")
     is_name = bool(_NAME.fullmatch(rule.name))
     if rule.resource is Resource.GROUP:
-        is_name = rule.name == ANY_NAME or is_group_name(rule.name.removesuffix(ANY_NAME))
+        is_name = rule.name == ANY_NAME or is_valid_group_name(rule.name.removesuffix(ANY_NAME))
     if not is_name:
         raise InvalidArgument(
             "must be a valid resource name, a prefix such as 'orders.*', or '*'", field=f"{field}.name"
@@ -112,9 +112,9 @@ def check_can_match(rule: Rule, field: str, *, has_token_users: bool = False) ->
 
     `has_token_users` says that token issuers are configured, who may give their users any names.
     """
-    if not has_token_users and (problem := foreign_name_problem(rule.user)):
+    if not has_token_users and (problem := kafka_principal_hint(rule.user)):
         raise InvalidArgument(problem, field=f"{field}.user")
-    if rule.resource is Resource.TOPIC and is_own(rule.name):
+    if rule.resource is Resource.TOPIC and is_internal_topic_name(rule.name):
         raise InvalidArgument(
             "ACL rules do not apply to internal topics, which users with 'describe' on the cluster may see",
             field=f"{field}.name",

@@ -101,13 +101,13 @@ def plan_balance(
     are in sync. Nodes that are fenced or drained get no replicas, and partitions with a replica on such a node stay as
     they are.
     """
-    draft = _Draft(image, measured, in_sync)
-    while draft.spread_over_racks() | draft.balance_disks() | draft.even_nodes():
+    draft = _DraftAssignment(image, measured, in_sync)
+    while draft.spread_over_racks() | draft.balance_disks() | draft.balance_replica_counts():
         pass
     return BalancePlan(tuple(draft.moves()), _choose_preferred_leaders(draft, measured), len(draft.led))
 
 
-class _Draft:
+class _DraftAssignment:
     """A working copy of the replica assignment, which the search improves move by move."""
 
     def __init__(
@@ -118,7 +118,7 @@ class _Draft:
         self._hosts = {number: node.host_id for number, node in nodes.items()}
         self._racks = {number: (node.rack, 0 if node.rack else node.host_id) for number, node in nodes.items()}
         self._target_nodes = [number for number in nodes if number not in measured.short]
-        self._size = measured.size
+        self._replica_bytes_by_group = measured.size
         self.before: dict[GroupId, PartitionRecord] = {}
         """The partitions with a replica that may be moved."""
         self.after: dict[GroupId, list[NodeId]] = {}
@@ -131,16 +131,16 @@ class _Draft:
         self._topic_of: dict[GroupId, int] = {}
         self._shares: dict[NodeId, Counter[int]] = {number: Counter() for number in nodes}
         """How many replicas of each topic a node holds."""
-        self._divisible = [topic.topic_id for topic in image.topics.values() if len(topic.partitions) > 1]
+        self._multi_partition_topics = [topic.topic_id for topic in image.topics.values() if len(topic.partitions) > 1]
         for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group):
             self._topic_of[partition.group] = topic.topic_id
             self._add_partition(partition, in_sync.get(partition.group, ()))
-        self._measure_disks(measured.free)
+        self._compute_capacities(measured.free)
 
     def _add_partition(self, partition: PartitionRecord, in_sync: Collection[NodeId]) -> None:
         group = partition.group
         replicas = partition.replicas_after
-        size = self._size.get(group, 0)
+        size = self._replica_bytes_by_group.get(group, 0)
         for replica in replicas:
             if replica.node in self._movable_replicas:
                 self._count[replica.node] += 1
@@ -155,7 +155,7 @@ class _Draft:
         for replica in leaving:
             insort(self._movable_replicas[replica.node], (size, group))
 
-    def _measure_disks(self, free: Mapping[NodeId, int]) -> None:
+    def _compute_capacities(self, free: Mapping[NodeId, int]) -> None:
         """Compute each node's capacity. The processes of a host share one disk, so each gets an equal part of it."""
         processes = Counter(self._hosts.values())
         used = Counter[NodeId]()
@@ -181,7 +181,7 @@ class _Draft:
         return has_moved
 
     def _spread_partition_over_racks(self, group: GroupId, nodes: Sequence[NodeId]) -> bool:
-        size = self._size.get(group, 0)
+        size = self._replica_bytes_by_group.get(group, 0)
         in_racks = Counter(self._racks[node] for node in nodes)
         sources = [
             node for node in nodes if in_racks[self._racks[node]] > 1 and (size, group) in self._movable_replicas[node]
@@ -203,25 +203,30 @@ class _Draft:
         """Move data from disks that are fuller than the average to those that are emptier."""
         has_moved = False
         self._is_uneven |= any(
-            abs(self._fill(node) - self._average) > UNEVEN * self._band for node in self._movable_replicas
+            abs(self._disk_usage_ratio(node) - self._average) > UNEVEN * self._band for node in self._movable_replicas
         )
         while self._is_uneven and self._move_for_disk_balance():
             has_moved = True
         return has_moved
 
     def _move_for_disk_balance(self) -> bool:
-        for source, target in self._source_target_pairs({node: self._fill(node) for node in self._movable_replicas}):
-            before = self._excess(source, 0) + self._excess(target, 0)
+        for source, target in self._source_target_pairs(
+            {node: self._disk_usage_ratio(node) for node in self._movable_replicas}
+        ):
+            before = self._excess_disk_deviation(source, 0) + self._excess_disk_deviation(target, 0)
             if not before:
                 continue
             # The number of bytes that would have to move to make both disks equally full:
-            gap = self._fill(source) - self._fill(target)
+            gap = self._disk_usage_ratio(source) - self._disk_usage_ratio(target)
             ideal = gap / (1 / self._capacity[source] + 1 / self._capacity[target])
             least = self._band * min(self._capacity[source], self._capacity[target]) / 100
             for size, group in self._best_fitting_replicas(source, ideal, least):
                 if not self._may_move(size, group, source, target):
                     continue
-                if self._excess(source, -size) + self._excess(target, size) < before * 0.99:
+                if (
+                    self._excess_disk_deviation(source, -size) + self._excess_disk_deviation(target, size)
+                    < before * 0.99
+                ):
                     self._move(size, group, source, target)
                     return True
         return False
@@ -242,7 +247,7 @@ class _Draft:
                 break
             yield item
 
-    def even_nodes(self) -> bool:
+    def balance_replica_counts(self) -> bool:
         """Move replicas from nodes with many replicas to those with few."""
         has_moved = False
         while self._move_for_count_balance():
@@ -253,18 +258,18 @@ class _Draft:
         for source, target in self._source_target_pairs(self._count):
             if self._count[source] - self._count[target] < 2:
                 break  # the remaining pairs differ even less
-            before = self._excess(source, 0) + self._excess(target, 0)
-            for candidates in self._by_topic_share(source, target):
+            before = self._excess_disk_deviation(source, 0) + self._excess_disk_deviation(target, 0)
+            for candidates in self._replicas_by_topic_spread(source, target):
                 for size, group in candidates:
                     if not self._may_move(size, group, source, target):
                         continue
-                    if self._excess(source, -size) + self._excess(target, size) > before:
+                    if self._excess_disk_deviation(source, -size) + self._excess_disk_deviation(target, size) > before:
                         break  # larger replicas would make it worse still
                     self._move(size, group, source, target)
                     return True
         return False
 
-    def _by_topic_share(self, source: NodeId, target: NodeId) -> Iterator[Iterable[tuple[int, GroupId]]]:
+    def _replicas_by_topic_spread(self, source: NodeId, target: NodeId) -> Iterator[Iterable[tuple[int, GroupId]]]:
         """Yield the replicas on `source` whose move spreads their topic better, then those whose move does not spread
         it worse, and then all. Each selection is ascending in size.
         """
@@ -272,7 +277,9 @@ class _Draft:
         topic_of = self._topic_of
         source_shares = self._shares[source]
         target_shares = self._shares[target]
-        if crowded := {topic for topic in self._divisible if source_shares[topic] - target_shares[topic] >= 2}:
+        if crowded := {
+            topic for topic in self._multi_partition_topics if source_shares[topic] - target_shares[topic] >= 2
+        }:
             yield (item for item in held if topic_of[item[1]] in crowded)
         yield (item for item in held if source_shares[topic_of[item[1]]] > target_shares[topic_of[item[1]]])
         yield held
@@ -289,17 +296,17 @@ class _Draft:
         ]
         return [(source, target) for _, source, target in sorted(pairs)]
 
-    def _fill(self, node: NodeId, more: int = 0) -> float:
+    def _disk_usage_ratio(self, node: NodeId, more: int = 0) -> float:
         return (self._bytes[node] + more) / self._capacity[node]
 
-    def _excess(self, node: NodeId, more: int) -> float:
+    def _excess_disk_deviation(self, node: NodeId, more: int) -> float:
         """Return by how much the node's disk usage would deviate from the cluster average, beyond the tolerance, if it
         stored `more` additional bytes.
         """
-        return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
+        return max(0.0, abs(self._disk_usage_ratio(node, more) - self._average) - self._band)
 
     def _has_room(self, node: NodeId, size: int) -> bool:
-        return not size or self._fill(node, size) <= FULL
+        return not size or self._disk_usage_ratio(node, size) <= FULL
 
     def _may_move(self, size: int, group: GroupId, source: NodeId, target: NodeId) -> bool:
         nodes = self.after[group]
@@ -355,7 +362,7 @@ class _Draft:
         return sum(count * count for count in Counter(self._racks[node] for node in nodes).values())
 
 
-def _choose_preferred_leaders(draft: _Draft, measured: Measurements) -> dict[GroupId, Assignment]:
+def _choose_preferred_leaders(draft: _DraftAssignment, measured: Measurements) -> dict[GroupId, Assignment]:
     """Choose preferred leaders to even out leader load. Each change reduces the sum of the squared node loads."""
     traffic = {group: measured.traffic.get(group, 0) for group in [*draft.after, *(group for group, _ in draft.led)]}
     usual = max(TRAFFIC_LEAST, sum(traffic.values()) / max(1, len(traffic)))

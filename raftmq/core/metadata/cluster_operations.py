@@ -38,7 +38,7 @@ from raftmq.core.metadata.events import (
     OperationStarted,
     TopicAltered,
 )
-from raftmq.core.metadata.host_grouping import host_of, on_same_host, with_processes
+from raftmq.core.metadata.host_grouping import host_of, node_sharing_target_host, node_with_host_processes
 from raftmq.core.metadata.image import (
     VACANT,
     MetadataImage,
@@ -129,7 +129,7 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
     replicas, or too few nodes would stay for the controller), or NotEnoughReplicas (a partition would lose its quorum
     during the move).
     """
-    node_record = _node(image, node, "node_id")
+    node_record = _require_node(image, node, "node_id")
     _check_no_running_operation(image, node)
     if node_record.leaving:
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
@@ -164,7 +164,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
 
     Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
     """
-    node_record = _node(image, node, "node_id")
+    node_record = _require_node(image, node, "node_id")
     _check_no_running_operation(image, node)
     if not node_record.leaving:
         raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
@@ -185,7 +185,7 @@ def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]
             process.id,
             peer=(process.peer_host, process.peer_port),
         )
-        for process in with_processes(image, node)
+        for process in node_with_host_processes(image, node)
     )
 
 
@@ -197,11 +197,11 @@ def repair_host(
 
     `answered` has the disk that each process now reports.
     """
-    _node(image, node, "node_id")
+    _require_node(image, node, "node_id")
     damaged = [
         number
         for number, disk in sorted(answered.items())
-        if _node(image, number, "node_id").id != disk or _partitions_lost_with_disk(image, disk)
+        if _require_node(image, number, "node_id").id != disk or _partitions_lost_with_disk(image, disk)
     ]
     return _assign_operation_ids(
         started
@@ -219,7 +219,7 @@ def repair_node(
     Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
     NotEnoughReplicas.
     """
-    node_record = _node(image, node, "node_id")
+    node_record = _require_node(image, node, "node_id")
     _check_no_running_operation(image, node)
     if answered.node != node:
         raise PreconditionFailed(
@@ -253,27 +253,27 @@ def move_replica(
     """Move a replica of a partition from node `source` to node `target`. Raises InvalidArgument, UnknownTopic,
     UnknownPartition, UnknownNode, AlreadyExists (`target` holds a replica of the partition), PreconditionFailed,
     NotEnoughReplicas."""
-    topic, partition = _partition(image, topic_name, number)
+    topic, partition = _require_partition(image, topic_name, number)
     held = next((replica for replica in partition.replicas if replica.node == source), None)
-    _node(image, source, "from_node_id")
+    _require_node(image, source, "from_node_id")
     if held is None:
         raise PreconditionFailed(
             f"node {source} holds no replica of partition {number} of {topic_name}: its replicas are on nodes "
             f"{_nodes(partition)}",
             field="from_node_id",
         )
-    to = _node(image, target, "to_node_id")
+    to = _require_node(image, target, "to_node_id")
     if any(replica.node == target for replica in partition.replicas_after):
         raise AlreadyExists(
             f"node {target} already holds a replica of partition {number} of {topic_name}", field="to_node_id"
         )
-    if neighbour := on_same_host(image, partition.replicas, source, target):
+    if neighbour := node_sharing_target_host(image, partition.replicas, source, target):
         raise PreconditionFailed(
             f"replicas must be on different hosts, but node {target} shares its host with node {neighbour}, which "
             f"holds a replica of partition {number} of {topic_name}",
             field="to_node_id",
         )
-    _check_can_receive(to, "to_node_id")
+    _check_can_receive_replica(to, "to_node_id")
     _check_not_moving(topic, partition)
     _check_move_quorum(topic, partition, source, in_sync, "partition")
     started = operation_started(
@@ -286,10 +286,10 @@ def reassign(
     image: MetadataImage, topic_name: str, number: int, nodes: Sequence[NodeId], in_sync: InSync, wall_ms: int
 ) -> list[Event]:
     """Give a partition replicas on exactly `nodes`, in one move. Raises the errors of `move_replica`."""
-    topic, partition = _partition(image, topic_name, number)
+    topic, partition = _require_partition(image, topic_name, number)
     held = {replica.node: replica for replica in partition.replicas}
     field = "node_ids"
-    if len(nodes) > len(image.nodes) or len({_node(image, node, field).host_id for node in nodes}) < len(nodes):
+    if len(nodes) > len(image.nodes) or len({_require_node(image, node, field).host_id for node in nodes}) < len(nodes):
         raise PreconditionFailed("the replicas of a partition must be on different hosts", field=field)
     _check_not_moving(topic, partition)
     if held.keys() == set(nodes):
@@ -300,10 +300,14 @@ def reassign(
         )
     added = [image.nodes[node] for node in nodes if node not in held]
     for node in added:
-        _check_can_receive(node, field)
+        _check_can_receive_replica(node, field)
     synced = set(in_sync.get(partition.group, ()))
     after = len(synced.intersection(nodes)) + len(added)
-    if not synced or after < majority(len(nodes)) or not all(image.admits(held[node]) for node in held.keys() & nodes):
+    if (
+        not synced
+        or after < majority(len(nodes))
+        or not all(image.is_member_or_joining(held[node]) for node in held.keys() & nodes)
+    ):
         raise NotEnoughReplicas(
             f"partition {number} of {topic_name} needs a leader, and a majority of its new replicas in sync with none "
             f"on a lost disk, but those on nodes {sorted(synced)} are in sync",
@@ -316,7 +320,7 @@ def reassign(
     if len(nodes) != len(held):
         started = replace(started, replication_factor=len(nodes))
     replicas = tuple(held.get(node, image.nodes[node].id) for node in nodes)
-    return with_min_in_sync(
+    return with_min_in_sync_update(
         image, partition.group, [started, MoveBegun(started.operation, partition.group, None, None, replicas)]
     )
 
@@ -360,19 +364,19 @@ class MoveSlots:
     """
 
     def __init__(self, image: MetadataImage, operation: OperationRecord, size: Mapping[GroupId, int]) -> None:
-        self._size = size
-        self._free = {False: MOVES_AT_ONCE, True: SMALL_MOVES_AT_ONCE}
-        for partition in image.moves_of(operation.id):
+        self._replica_bytes_by_group = size
+        self._free_by_size_class = {False: MOVES_AT_ONCE, True: SMALL_MOVES_AT_ONCE}
+        for partition in image.moving_partitions(operation.id):
             self.take(partition.group)
 
     def has_room_for(self, group: GroupId) -> bool:
-        return self._free[self._is_small(group)] > 0
+        return self._free_by_size_class[self._is_small(group)] > 0
 
     def take(self, group: GroupId) -> None:
-        self._free[self._is_small(group)] -= 1
+        self._free_by_size_class[self._is_small(group)] -= 1
 
     def _is_small(self, group: GroupId) -> bool:
-        return self._size.get(group, SMALL_REPLICA_BYTES) < SMALL_REPLICA_BYTES
+        return self._replica_bytes_by_group.get(group, SMALL_REPLICA_BYTES) < SMALL_REPLICA_BYTES
 
 
 def next_moves(
@@ -463,10 +467,10 @@ def abandon_move(image: MetadataImage, group: GroupId) -> list[Event]:
 def _end_move(image: MetadataImage, partition: PartitionRecord, ending: Event) -> list[Event]:
     if partition.move is None:
         return []
-    return with_min_in_sync(image, partition.group, [ending]) if partition.move.replicas else [ending]
+    return with_min_in_sync_update(image, partition.group, [ending]) if partition.move.replicas else [ending]
 
 
-def with_min_in_sync(image: MetadataImage, group: GroupId, events: list[Event]) -> list[Event]:
+def with_min_in_sync_update(image: MetadataImage, group: GroupId, events: list[Event]) -> list[Event]:
     """Return `events`, which may change ``TopicRecord.replicas`` of the topic of `group`, followed by the change of its
     `min_in_sync_replicas` that they need.
 
@@ -567,7 +571,7 @@ def check_address(peer_host: str, peer_port: int) -> None:
         raise InvalidArgument(f"the port must be between 1 and {_PORT_MAX}, not {peer_port}", field="peer_port")
 
 
-def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
+def _require_node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
     node_record = image.nodes.get(node)
     if node_record is None:
         nodes = ", ".join(map(str, sorted(image.nodes)))
@@ -585,7 +589,7 @@ def require_topic(image: MetadataImage, name: str) -> TopicRecord:
     return topic
 
 
-def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
+def _require_partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
     topic = require_topic(image, name)
     if number >= len(topic.partitions):
         raise UnknownPartition(
@@ -634,7 +638,7 @@ def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
     live = frozenset(
         number for number, node_record in image.nodes.items() if not (node_record.fenced or node_record.leaving)
     )
-    return live - {node_record.id.node for node_record in with_processes(image, leaving)}
+    return live - {node_record.id.node for node_record in node_with_host_processes(image, leaving)}
 
 
 def _can_move(image: MetadataImage, partition: PartitionRecord, source: ReplicaId, target_hosts: set[NodeId]) -> bool:
@@ -657,7 +661,7 @@ def _check_no_running_operation(image: MetadataImage, node: NodeId) -> None:
             )
 
 
-def _check_can_receive(node: NodeRecord, field: str) -> None:
+def _check_can_receive_replica(node: NodeRecord, field: str) -> None:
     target = node.id.node
     if node.fenced:
         raise PreconditionFailed(f"node {target} is down, so it cannot receive a replica", field=field)
@@ -726,7 +730,7 @@ def _nodes(partition: PartitionRecord) -> str:
     return ", ".join(str(replica.node) for replica in partition.replicas)
 
 
-def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
+def is_declared_lost(image: MetadataImage, replica: ReplicaId) -> bool:
     """Return whether a replica's disk was declared permanently lost, while its node is still a cluster member.
 
     This is False for the disk of a removed node, which may keep listening until it has learned of its removal.
@@ -760,13 +764,13 @@ def remove_lost_disks(
     for disk in sorted(disks):
         node_record = image.nodes.get(disk.node)
         if node_record is not None and node_record.id == disk:
-            add(_vacate_node(image, node_record, wall_ms))
+            add(_mark_node_disk_lost(image, node_record, wall_ms))
     for group, members in sorted(left.items()):
         topic_and_partition = image.partition(group)
         add(
             []
             if topic_and_partition is None
-            else with_min_in_sync(
+            else with_min_in_sync_update(
                 image, group, _reassign_after_disk_loss(image, topic_and_partition[1], frozenset(members))
             )
         )
@@ -801,7 +805,7 @@ def _reassign_after_disk_loss(
     return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
 
 
-def _vacate_node(image: MetadataImage, record: NodeRecord, wall_ms: int) -> list[Event]:
+def _mark_node_disk_lost(image: MetadataImage, record: NodeRecord, wall_ms: int) -> list[Event]:
     node = record.id.node
     peer = (record.peer_host, record.peer_port)
     removed = operation_started(image, OperationKind.REMOVE_NODE, node, wall_ms, record.id, peer=peer)

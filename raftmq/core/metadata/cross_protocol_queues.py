@@ -43,7 +43,7 @@ _SUSPENDED_RECEIVES = "suspended_receives"
 # -- labels ------------------------------------------------------------------------------------------------------------
 
 
-def _label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
+def _parse_queue_label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
     """Parse the JSON label in which a topic stores its AMQP or SQS queue settings.
 
     Anyone who may alter the topic can write any text there, so invalid text counts as an empty label.
@@ -56,25 +56,25 @@ def _label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
     return label if isinstance(label, dict) else {}
 
 
-def _text(label: dict[str, Any]) -> str:
+def _encode_queue_label(label: dict[str, Any]) -> str:
     return json.dumps({key: value for key, value in label.items() if value}, separators=(",", ":"), ensure_ascii=False)
 
 
 def was_deleted(topic: TopicRecord, protocol: str) -> bool:
     """Return whether the AMQP or SQS queue on `topic` was deleted while the topic was kept for other clients."""
-    return _label(topic, protocol).get(_WAS_DELETED) is True
+    return _parse_queue_label(topic, protocol).get(_WAS_DELETED) is True
 
 
 def was_created_by(topic: TopicRecord, protocol: str) -> bool:
     """Return whether the topic was created for a queue of this protocol."""
     if protocol == AMQP and not was_deleted(topic, AMQP):
         return bool(topic.settings.amqp_settings) and not streams.is_adopted(topic.settings)
-    return _label(topic, protocol).get(_IS_OWN) is True
+    return _parse_queue_label(topic, protocol).get(_IS_OWN) is True
 
 
-def was_left_by_amqp(topic: TopicRecord) -> bool:
+def is_amqp_leftover_topic(topic: TopicRecord) -> bool:
     """Return whether the topic was created for an AMQP queue or stream that has been deleted."""
-    label = _label(topic, AMQP)
+    label = _parse_queue_label(topic, AMQP)
     return was_deleted(topic, AMQP) and True in (label.get(_IS_OWN), label.get(_WAS_OWN_STREAM))
 
 
@@ -86,7 +86,7 @@ def was_created_as_queue(topic: TopicRecord) -> bool:
 # -- declaring ---------------------------------------------------------------------------------------------------------
 
 
-def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
+def needs_eager_queue_group(image: MetadataImage, topic: TopicRecord) -> bool:
     """Return whether declaring an AMQP or SQS queue on an existing topic must create its delivery state (queue group)
     now, rather than when the first consumer arrives.
 
@@ -95,7 +95,9 @@ def needs_group_at_once(image: MetadataImage, topic: TopicRecord) -> bool:
     return any(group.settings.retention != "log" for group in image.queue_groups_of(topic.topic_id))
 
 
-def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wanted: QueueSettings) -> QueueSettings:
+def settings_for_existing_topic(
+    image: MetadataImage, topic: TopicRecord, protocol: str, wanted: QueueSettings
+) -> QueueSettings:
     """Return the work queue (queue group) settings to use when AMQP or SQS clients declare a queue on an existing
     topic.
 
@@ -110,7 +112,7 @@ def joining_settings(image: MetadataImage, topic: TopicRecord, protocol: str, wa
     return replace(wanted, start="latest") if was_deleted(topic, protocol) else wanted
 
 
-def other_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[QueueGroupRecord]:
+def other_queue_groups(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[QueueGroupRecord]:
     """Return the topic's work queues (queue groups), except the one that clients of `protocol` (AMQP or SQS) consume
     from.
     """
@@ -125,7 +127,7 @@ def is_claimed_by_others(image: MetadataImage, topic: TopicRecord, protocol: str
 # -- length limits -----------------------------------------------------------------------------------------------------
 
 
-def limiting_groups(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
+def groups_with_backlog_limits(groups: Sequence[QueueGroupRecord]) -> list[QueueGroupRecord]:
     """Return the work queues (queue groups) whose backlog limits must be checked before a publish is accepted.
     ``apply_shared_limits`` adjusts the result for each partition.
     """
@@ -165,20 +167,22 @@ def delete_topic(image: MetadataImage, name: str, protocol: str = "") -> list[Ev
     """
     if protocol not in ("", KAFKA, *PROTOCOL_GROUPS):
         raise InvalidArgument(f"must be empty, {AMQP}, {SQS} or {KAFKA}", field="protocol")
-    topic = topics.alterable_topic(image, name)
-    if keeps_topic(image, topic, protocol):
+    topic = topics.require_alterable_topic(image, name)
+    if must_keep_topic(image, topic, protocol):
         return _detach_queue(image, topic, protocol)
     suspended = _suspend_redrive_policies(image, name) if find(image, topic.topic_id, SQS) else []
     return [*topics.delete_topic(image, name), *suspended]
 
 
-def keeps_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool:
+def must_keep_topic(image: MetadataImage, topic: TopicRecord, protocol: str) -> bool:
     """Return whether the topic must be kept for other consumers when a client of `protocol` deletes its queue."""
     groups = work_queues_of(image, topic.topic_id)
     if protocol not in PROTOCOL_GROUPS:
         return protocol == KAFKA and any(group.name in PROTOCOL_GROUPS for group in groups)
     is_needed = any(group.name != protocol or group.settings.retention == "all_groups" for group in groups)
-    return is_needed or not (was_created_as_queue(topic) or (protocol == AMQP and streams.is_own(topic.settings)))
+    return is_needed or not (
+        was_created_as_queue(topic) or (protocol == AMQP and streams.was_created_as_stream(topic.settings))
+    )
 
 
 def _detach_queue(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Event]:
@@ -191,8 +195,8 @@ def _detach_queue(image: MetadataImage, topic: TopicRecord, protocol: str) -> li
             field="protocol",
         )
     is_own = was_created_by(topic, protocol) and not streams.is_stream(topic.settings)
-    was_own_stream = protocol == AMQP and streams.is_own(topic.settings)
-    tombstone = _text({_IS_OWN: is_own, _WAS_OWN_STREAM: was_own_stream, _WAS_DELETED: True})
+    was_own_stream = protocol == AMQP and streams.was_created_as_stream(topic.settings)
+    tombstone = _encode_queue_label({_IS_OWN: is_own, _WAS_OWN_STREAM: was_own_stream, _WAS_DELETED: True})
     if protocol == SQS:
         settings = replace(topic.settings, sqs_settings=tombstone)
     else:  # x-expires ends with the declaration
@@ -239,7 +243,7 @@ def _unsubscribe(image: MetadataImage, topic: TopicRecord) -> list[Event]:
 # -- dead-letter queues ------------------------------------------------------------------------------------------------
 
 
-def _redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, QueueGroupRecord]]:
+def _queues_redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, QueueGroupRecord]]:
     """Return the SQS queues whose redrive policy names the queue `name`."""
     groups = [
         group
@@ -250,8 +254,10 @@ def _redriving_to(image: MetadataImage, name: str) -> list[tuple[TopicRecord, Qu
     return [(topic, group) for topic, group in pairs if topic is not None]
 
 
-def _set_receives(topic: TopicRecord, group: QueueGroupRecord, *, in_force: int, suspended: int) -> list[Event]:
-    label = _text(_label(topic, SQS) | {_SUSPENDED_RECEIVES: suspended})
+def _set_max_receive_count(
+    topic: TopicRecord, group: QueueGroupRecord, *, in_force: int, suspended: int
+) -> list[Event]:
+    label = _encode_queue_label(_parse_queue_label(topic, SQS) | {_SUSPENDED_RECEIVES: suspended})
     return [
         TopicAltered(topic.topic_id, replace(topic.settings, sqs_settings=label)),
         QueueGroupSet(group.id, topic.topic_id, SQS, replace(group.own_settings, deliveries_max=in_force)),
@@ -265,9 +271,9 @@ def _suspend_redrive_policies(image: MetadataImage, name: str) -> list[Event]:
     As in SQS, their messages then stay in their queue and are delivered again.
     """
     events: list[Event] = []
-    for topic, group in _redriving_to(image, name):
+    for topic, group in _queues_redriving_to(image, name):
         if receives := group.own_settings.deliveries_max:
-            events += _set_receives(topic, group, in_force=0, suspended=receives)
+            events += _set_max_receive_count(topic, group, in_force=0, suspended=receives)
     return events
 
 
@@ -282,12 +288,12 @@ def resume_redrive_policies(image: MetadataImage, decided: Sequence[Event], name
         isinstance(event, QueueGroupSet) and event.name == SQS and event.id not in image.queue_groups
         for event in decided
     ):
-        for topic, group in _redriving_to(image, name):
-            receives = _label(topic, SQS).get(_SUSPENDED_RECEIVES)
+        for topic, group in _queues_redriving_to(image, name):
+            receives = _parse_queue_label(topic, SQS).get(_SUSPENDED_RECEIVES)
             if (
                 type(receives) is int
                 and 0 < receives <= QUEUE_GROUP_SETTINGS["deliveries_max"].high
                 and not group.own_settings.deliveries_max
             ):
-                events += _set_receives(topic, group, in_force=receives, suspended=0)
+                events += _set_max_receive_count(topic, group, in_force=receives, suspended=0)
     return events

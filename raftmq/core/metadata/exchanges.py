@@ -15,7 +15,7 @@ from enum import IntEnum
 from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.applied_policy import AppliedPolicy
@@ -211,7 +211,7 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
     match event:
         case ExchangeDeclared(name, kind, alternate, label):
             require_consistent(name not in exchanges and (not alternate or alternate in exchanges), event)
-            ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
+            ways = _with_route(image.ways, ("", alternate), (name, None)) if alternate else image.ways
             record = ExchangeRecord(name, kind, alternate, label, incarnation=next_incarnation(image))
             return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
         case ExchangeRelabelled(name, label):
@@ -221,7 +221,7 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             existing = require_present(exchanges.get(name), event)
             binding_ways: list[Way] = [(name, binding) for binding in existing.bindings]
             alternate_way: list[Way] = [(name, None)] if existing.alternate else []
-            image = _without_ways(
+            image = _without_routes(
                 image, dict.fromkeys((*binding_ways, *alternate_way, *image.ways.get(("", name), ())))
             )
             return replace(image, exchanges=without(image.exchanges, [name]))
@@ -237,12 +237,12 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             return replace(
                 image,
                 exchanges=with_changes(exchanges, {exchange: record}),
-                ways=_with_way(image.ways, (binding.topic, binding.exchange), (exchange, binding)),
+                ways=_with_route(image.ways, (binding.topic, binding.exchange), (exchange, binding)),
                 binding_count=image.binding_count + 1,
             )
         case BindingRemoved(exchange, binding):
             require_consistent(binding in require_present(exchanges.get(exchange), event).bindings, event)
-            return _without_ways(image, [(exchange, binding)])
+            return _without_routes(image, [(exchange, binding)])
 
 
 def index_routes(exchanges: Iterable[ExchangeRecord]) -> Ways:
@@ -256,12 +256,12 @@ def index_routes(exchanges: Iterable[ExchangeRecord]) -> Ways:
     return SharedMap({destination: SharedMap(destination_ways) for destination, destination_ways in ways.items()})
 
 
-def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
+def without_bindings_to(image: MetadataImage, topic: str) -> MetadataImage:
     """Return the metadata image without the bindings to a deleted topic."""
-    return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
+    return _without_routes(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
 
 
-def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
+def _without_routes(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     """Return the metadata image without the bindings and alternate exchange links in `gone`.
 
     Each of them must exist and be listed only once.
@@ -297,7 +297,7 @@ def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
     )
 
 
-def _with_way(ways: Ways, destination: Destination, way: Way) -> Ways:
+def _with_route(ways: Ways, destination: Destination, way: Way) -> Ways:
     return with_changes(ways, {destination: with_changes(ways.get(destination, {}), {way: None})})
 
 
@@ -325,12 +325,12 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
     """
     check_name(wanted.name, "name", "an exchange")
     virtual_hosts.require_existing(image, wanted.name)
-    virtual_hosts.require_same(wanted.name, wanted.alternate, "alternate_exchange")
+    virtual_hosts.require_same_vhost(wanted.name, wanted.alternate, "alternate_exchange")
     _check_label(wanted.label, "label")
     if wanted.alternate == wanted.name:
         raise InvalidArgument("an exchange cannot be its own alternate exchange", field="alternate_exchange")
     if wanted.alternate:
-        _exchange(image, wanted.alternate, "alternate_exchange")
+        _require_exchange(image, wanted.alternate, "alternate_exchange")
     existing = image.exchanges.get(wanted.name)
     if existing is not None:
         if (existing.kind, existing.alternate) == (wanted.kind, wanted.alternate):
@@ -353,7 +353,7 @@ def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -
     Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the current label is neither `before` nor `label`.
     """
     _check_label(label, "label")
-    record = _exchange(image, name, "name")
+    record = _require_exchange(image, name, "name")
     if record.label not in (before, label):
         raise PreconditionFailed(f"the label of exchange {name} was changed by another request", field="replaced_label")
     return [] if record.label == label else [ExchangeRelabelled(name, label)]
@@ -367,7 +367,7 @@ def delete_exchange(
 
     `names` returns whether the error message may reveal an exchange's name.
     """
-    _exchange(image, name, "name")
+    _require_exchange(image, name, "name")
     users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})
     if users and not force:
         shown = [user for user in users if names(user)][:5]
@@ -385,10 +385,10 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 
     Raises InvalidArgument, UnknownExchange, UnknownTopic, or PreconditionFailed (there are too many bindings).
     """
-    record = _exchange(image, exchange, "exchange")
+    record = _require_exchange(image, exchange, "exchange")
     check_binding(record, binding)
     if binding.exchange:
-        _exchange(image, binding.exchange, "binding.exchange")
+        _require_exchange(image, binding.exchange, "binding.exchange")
     elif binding.topic not in image.topics:
         raise UnknownTopic(f"there is no topic {binding.topic[:NAME_SHOWN]!r}", field="binding.topic")
     if binding in record.bindings:
@@ -404,12 +404,12 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
     return [BindingAdded(exchange, binding)]
 
 
-def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
+def replace_binding(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
     """Replace the binding `before` with `binding` atomically, so that every publish sees one of them.
 
     Raises the same errors as ``bind``, and UnknownBinding if neither binding exists.
     """
-    bindings = _exchange(image, exchange, "exchange").bindings
+    bindings = _require_exchange(image, exchange, "exchange").bindings
     if before not in bindings and binding not in bindings:
         raise UnknownBinding(f"exchange {exchange} has no such binding", field="replaced")
     if before not in bindings or before == binding:
@@ -424,7 +424,7 @@ def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchan
     If `binding` has no label and does not exist, all bindings that differ from it only by their label are removed. This
     lets clients that know nothing of labels remove them.
     """
-    meant = [binding] if binding in _exchange(image, exchange, "exchange").bindings else []
+    meant = [binding] if binding in _require_exchange(image, exchange, "exchange").bindings else []
     if not meant and not binding.label:
         meant = [
             bound
@@ -437,7 +437,7 @@ def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchan
     return [BindingRemoved(exchange, bound) for bound in meant]
 
 
-def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
+def _require_exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
     record = image.exchanges.get(name)
     if record is None:
         raise UnknownExchange(f"there is no exchange {name[:NAME_SHOWN]!r}", field=field)
@@ -455,9 +455,9 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
             "a binding must have exactly one destination, either a topic or an exchange", field="binding"
         )
     for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
-        if is_own(name):
+        if is_internal_topic_name(name):
             raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
-        virtual_hosts.require_same(exchange.name, name, field)
+        virtual_hosts.require_same_vhost(exchange.name, name, field)
     kind = exchange.kind
     if kind is ExchangeKind.CONSISTENT_HASH:
         if not weight_of(binding):

@@ -52,7 +52,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverr
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.streams import is_stream
-from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
+from raftmq.core.metadata.users import HeaderSignaturesRequired, KeyEvent, SessionEnded, UserEvent, UserSet
 from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostEvent
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
@@ -132,7 +132,7 @@ VIRTUAL_HOST_ACLS = 14  # the controller deletes the ACL rules of a virtual host
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
 FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12
-MIRRORED_QUEUES = 14  # leaders of mirrored topics may propose the queue op `Align`
+MIRRORED_QUEUES = 14  # leaders of mirrored topics may propose the queue op `AlignWithMirrorSource`
 LEASE_GRACE = 14  # leaders lengthen the leases of AMQP consumers, and end them on time themselves
 LEASE_GRACE_FLAG = 15  # every node sets `ReceiveRequest.lease_grace` for its AMQP consumers
 SHARE_GROUPS = 15  # the metadata may have records of Kafka share groups
@@ -184,7 +184,7 @@ def required_version(event: Event) -> int:
         return MIRRORS
     if isinstance(event, TopicPromoted | TopicDemoted):
         return FAILBACK
-    if isinstance(event, SealsRequired):
+    if isinstance(event, HeaderSignaturesRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):
         return DEFAULT_QUEUE_TYPES if isinstance(event, VirtualHostAltered) else VIRTUAL_HOSTS
@@ -323,7 +323,7 @@ def raise_version(version: int, image: MetadataImage, members: Iterable[ReplicaI
 
 
 @frozen
-class Hold:
+class UpgradeHold:
     """The reason why the automatic upgrade of the cluster version is postponed although all nodes support a newer
     version. Until the version rises, the nodes can still be downgraded.
     """
@@ -340,7 +340,7 @@ class Hold:
 
 def upgrade_hold(
     image: MetadataImage, members: Iterable[ReplicaId], windows: Mapping[NodeId, int], elapsed_ms: int
-) -> Hold | None:
+) -> UpgradeHold | None:
     """Return why the automatic upgrade of the cluster version is postponed, or None if the version may be raised now or
     there is no newer one.
 
@@ -354,9 +354,9 @@ def upgrade_hold(
     held_by = tuple(node for node in sorted(image.nodes) if not windows[node])
     down = tuple(number for number, node in sorted(image.nodes.items()) if node.fenced)
     if held_by or down:
-        return Hold(version, None, held_by, down)
+        return UpgradeHold(version, None, held_by, down)
     left_ms = max(windows.values()) - elapsed_ms
-    return Hold(version, left_ms) if left_ms > 0 else None
+    return UpgradeHold(version, left_ms) if left_ms > 0 else None
 
 
 def _nodes_without_version(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:

@@ -21,14 +21,16 @@ def host_of(image: MetadataImage, node: NodeId) -> NodeId:
     return node if node_record is None else node_record.host_id
 
 
-def with_processes(image: MetadataImage, node: NodeId) -> list[NodeRecord]:
+def node_with_host_processes(image: MetadataImage, node: NodeId) -> list[NodeRecord]:
     """Return a node together with the nodes that run as additional processes on its host, in id order. Cluster
     operations on `node`, such as a drain, cover all of them.
     """
     return [node_record for number, node_record in sorted(image.nodes.items()) if node in (number, node_record.parent)]
 
 
-def on_same_host(image: MetadataImage, replicas: Iterable[ReplicaId], source: NodeId, target: NodeId) -> NodeId | None:
+def node_sharing_target_host(
+    image: MetadataImage, replicas: Iterable[ReplicaId], source: NodeId, target: NodeId
+) -> NodeId | None:
     """Return the node among `replicas` that would share a host with `target` after the replica on `source` has moved
     there, or None if the move keeps the replicas on different hosts."""
     host = host_of(image, target)

@@ -24,14 +24,14 @@ from raftmq.core.metadata.exchanges import (
     Ways,
     index_routes,
     replay_exchange,
-    without_ways_to,
+    without_bindings_to,
 )
 from raftmq.core.metadata.immutable_maps import SharedMap, differences, with_changes, without
 from raftmq.core.metadata.incarnations import next_incarnation
 from raftmq.core.metadata.policies import PolicyEvent, PolicySet, RankedPolicies, index_policies, replay_policy
 from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
-from raftmq.core.metadata.share_groups import ShareGroups, ShareGroupSet, replay_share_group, with_kinds
+from raftmq.core.metadata.share_groups import ShareGroups, ShareGroupSet, replay_share_group, with_share_kind_backfilled
 from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
 from raftmq.core.metadata.validation import require_consistent, require_present
 from raftmq.core.metadata.virtual_hosts import (
@@ -223,7 +223,7 @@ def _updated_loads(
     return SharedMap({node: NodeLoad(*count) for node, count in sorted(counts.items()) if count[0]})
 
 
-def _empty() -> Mapping[Any, Any]:
+def _empty_map() -> Mapping[Any, Any]:
     return SharedMap()
 
 
@@ -238,41 +238,41 @@ class MetadataImage:
 
     version: LogIndex = LogIndex(0)
     """Log index of the last entry that changed the image."""
-    nodes: Mapping[NodeId, NodeRecord] = field(default_factory=_empty)
-    topics: Mapping[str, TopicRecord] = field(default_factory=_empty)
-    groups: Mapping[GroupId, tuple[str, PartitionId]] = field(default_factory=_empty)
+    nodes: Mapping[NodeId, NodeRecord] = field(default_factory=_empty_map)
+    topics: Mapping[str, TopicRecord] = field(default_factory=_empty_map)
+    groups: Mapping[GroupId, tuple[str, PartitionId]] = field(default_factory=_empty_map)
     """Maps each Raft group to its topic in `topics` and its partition number."""
     next_group_id: GroupId = GroupId(1)
     next_topic_id: int = 1
     next_producer_id: ProducerId = FIRST_PRODUCER_ID
     cluster_version: int = 1
     """Leaders propose only events and commands of this version or older."""
-    operations: Mapping[int, OperationRecord] = field(default_factory=_empty)
+    operations: Mapping[int, OperationRecord] = field(default_factory=_empty_map)
     """All running operations, and the newest `OPERATIONS_KEPT` ended operations."""
     next_operation_id: int = 1
     removed: frozenset[ReplicaId] = frozenset()
     """Disks that were removed from the cluster. They cannot come back."""
-    queue_groups: Mapping[int, QueueGroupRecord] = field(default_factory=_empty)
+    queue_groups: Mapping[int, QueueGroupRecord] = field(default_factory=_empty_map)
     next_queue_group_id: int = 1
-    quotas: Quotas = field(default_factory=_empty)
-    exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
+    quotas: Quotas = field(default_factory=_empty_map)
+    exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty_map)
     """The topics and exchanges that bindings and alternates name all exist."""
-    virtual_hosts: VirtualHosts = field(default_factory=_empty)
-    virtual_host_settings: Mapping[str, VirtualHostAltered] = field(default_factory=_empty)
+    virtual_hosts: VirtualHosts = field(default_factory=_empty_map)
+    virtual_host_settings: Mapping[str, VirtualHostAltered] = field(default_factory=_empty_map)
     """The settings of the virtual hosts that have any, including ``/``, keyed by their prefix."""
-    policies: Mapping[str, PolicySet] = field(default_factory=_empty)
-    share_groups: ShareGroups = field(default_factory=_empty)
+    policies: Mapping[str, PolicySet] = field(default_factory=_empty_map)
+    share_groups: ShareGroups = field(default_factory=_empty_map)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
-    topic_names: Mapping[int, str] = field(default_factory=_empty)
+    topic_names: Mapping[int, str] = field(default_factory=_empty_map)
     """The topic names, keyed by topic id."""
-    loads: Mapping[NodeId, NodeLoad] = field(default_factory=_empty)
+    loads: Mapping[NodeId, NodeLoad] = field(default_factory=_empty_map)
     """The load of each node that has replicas, as it will be after the moves in progress."""
-    queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
-    ways: Ways = field(default_factory=_empty)
+    queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty_map)
+    ways: Ways = field(default_factory=_empty_map)
     """The bindings and alternates that lead to each topic and exchange."""
     binding_count: int = 0
-    ranked_policies: RankedPolicies = field(default_factory=_empty)
+    ranked_policies: RankedPolicies = field(default_factory=_empty_map)
 
     @property
     def hosts(self) -> int:
@@ -300,7 +300,7 @@ class MetadataImage:
         topic = self.topics[location[0]]
         return topic, topic.partitions[location[1]]
 
-    def grown_since(self, before: MetadataImage) -> list[GroupId]:
+    def old_partitions_of_grown_topics(self, before: MetadataImage) -> list[GroupId]:
         """Find the topics that gained partitions since the older metadata `before`, and return the Raft group ids of
         the partitions that they already had.
         """
@@ -311,7 +311,7 @@ class MetadataImage:
             for partition in old.partitions
         ]
 
-    def has_heard_of(self, topic_id: int) -> bool:
+    def has_seen_topic_creation(self, topic_id: int) -> bool:
         """Return whether this metadata image is recent enough to include the creation of the topic.
 
         If so, a topic that is not in `topics` has been deleted. If not, the image does not show whether the topic
@@ -331,7 +331,7 @@ class MetadataImage:
             (operation for operation in self.running_operations() if (operation.kind, operation.group) == wanted), None
         )
 
-    def moves_of(self, operation: int) -> list[PartitionRecord]:
+    def moving_partitions(self, operation: int) -> list[PartitionRecord]:
         """Return the partitions in which a cluster operation is now moving a replica, sorted by Raft group id."""
         moving = (
             partition
@@ -348,7 +348,7 @@ class MetadataImage:
             if operation.peer_host
         }
 
-    def admits(self, replica: ReplicaId) -> bool:
+    def is_member_or_joining(self, replica: ReplicaId) -> bool:
         """Return whether `replica`, a node id and disk id, belongs to a cluster member or to a node that is being
         added.
         """
@@ -395,7 +395,7 @@ class MetadataImage:
             case PolicyApplied():
                 return self._apply_policy(event)
             case events.NodeRegistered():
-                return self._register(event)
+                return self._register_node(event)
             case events.NodeFenced(node) | events.NodeUnfenced(node):
                 if node not in self.nodes:
                     raise PoisonEntry(
@@ -403,7 +403,7 @@ class MetadataImage:
                     )
                 return self._with_node(node, fenced=isinstance(event, events.NodeFenced))
             case events.TopicCreated():
-                return self._create(event)
+                return self._create_topic(event)
             case events.TopicAltered(topic_id, settings):
                 topic = self._topic(topic_id, "altered")
                 if topic.settings.tiered and not settings.tiered:
@@ -426,20 +426,24 @@ class MetadataImage:
                     replace(topic, mirror_source=source, mirror_epoch=epoch, version=topic.version + 1)
                 )
             case events.TopicDeleted(topic_id):
-                return self._delete(topic_id)
+                return self._delete_topic(topic_id)
             case events.ProducerIdsAllocated(_, first, count):
                 require_consistent(first == self.next_producer_id and count > 0, event)
                 return replace(self, next_producer_id=ProducerId(first + count))
             case events.ClusterVersionRaised(version):
                 require_consistent(version > self.cluster_version, event)
                 raised = replace(self, cluster_version=version)
-                return with_kinds(raised) if self.cluster_version < QUEUE_GROUP_KINDS <= version else raised
+                return (
+                    with_share_kind_backfilled(raised)
+                    if self.cluster_version < QUEUE_GROUP_KINDS <= version
+                    else raised
+                )
             case events.AssignmentChanged(group, replicas):
                 require_consistent(len(replicas) > 0, event)
                 partition = self._require_partition(event, group)
                 return self._with_partition(replace(partition, replicas=replicas, move=None, moves=partition.moves + 1))
             case events.OperationStarted():
-                return self._start(event)
+                return self._start_operation(event)
             case events.MoveBegun():
                 return self._begin_move(event)
             case events.MoveAbandoned(group):
@@ -447,9 +451,9 @@ class MetadataImage:
                 require_consistent(partition.move is not None, event)
                 return self._with_partition(replace(partition, move=None))
             case events.OperationCancelled(operation):
-                return self._cancel(event, operation)
+                return self._cancel_operation(event, operation)
             case events.OperationEnded():
-                return self._end(event)
+                return self._end_operation(event)
 
     def with_version(self, version: LogIndex) -> MetadataImage:
         """Return this metadata image with a new version, which is the log index of the replayed entry."""
@@ -501,7 +505,7 @@ class MetadataImage:
         )
         return blake2b(repr(content).encode(), digest_size=16).hexdigest()
 
-    def _register(self, event: events.NodeRegistered) -> MetadataImage:
+    def _register_node(self, event: events.NodeRegistered) -> MetadataImage:
         existing_node = self.nodes.get(event.id.node)
         registration = _fields_of(event)
         if existing_node is None:
@@ -515,7 +519,7 @@ class MetadataImage:
     def _with_node(self, node: NodeId, **changes: Any) -> MetadataImage:
         return replace(self, nodes=with_changes(self.nodes, {node: replace(self.nodes[node], **changes)}))
 
-    def _with_leaving(self, node: NodeId, leaving: bool) -> MetadataImage:
+    def _with_drained_flag(self, node: NodeId, leaving: bool) -> MetadataImage:
         """Set or clear the drained flag of a node, and of the nodes that run as additional processes on its host."""
         covered = {
             number: node_record for number, node_record in self.nodes.items() if node in (number, node_record.parent)
@@ -523,14 +527,14 @@ class MetadataImage:
         changed = {number: replace(node_record, leaving=leaving) for number, node_record in covered.items()}
         return replace(self, nodes=with_changes(self.nodes, changed))
 
-    def _create(self, event: events.TopicCreated) -> MetadataImage:
+    def _create_topic(self, event: events.TopicCreated) -> MetadataImage:
         require_consistent(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
         topic = TopicRecord(event.topic_id, event.name, event.replication_factor, (), event.settings, kind=event.kind)
-        topic = self._with_factor(topic, event.replication_factor)
+        topic = self._with_replication_factor(topic, event.replication_factor)
         names = with_changes(self.topic_names, {event.topic_id: event.name})
         return replace(self, topic_names=names, next_topic_id=self.next_topic_id + 1)._with_partitions(topic, event, 0)
 
-    def _with_factor(self, topic: TopicRecord, factor: int) -> TopicRecord:
+    def _with_replication_factor(self, topic: TopicRecord, factor: int) -> TopicRecord:
         has_spare_hosts = self.cluster_version >= REPLICATION_FACTORS and factor < self.hosts
         return replace(topic, replication_factor=factor, had_spare_hosts=has_spare_hosts)
 
@@ -571,7 +575,7 @@ class MetadataImage:
             raise PoisonEntry(f"an event says that topic {topic_id} was {what}, but the topic does not exist")
         return topic
 
-    def _delete(self, topic_id: int) -> MetadataImage:
+    def _delete_topic(self, topic_id: int) -> MetadataImage:
         topic = self._topic(topic_id, "deleted")
         image = replace(
             self,
@@ -582,11 +586,11 @@ class MetadataImage:
             queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
             queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
         )
-        return without_ways_to(image, topic.name)
+        return without_bindings_to(image, topic.name)
 
     # -- operations --------------------------------------------------------------------------------------------------
 
-    def _start(self, event: events.OperationStarted) -> MetadataImage:
+    def _start_operation(self, event: events.OperationStarted) -> MetadataImage:
         require_consistent(event.operation == self.next_operation_id, event)
         started = OperationRecord(**_fields_of(event))
         over = [number for number, operation_record in sorted(self.operations.items()) if operation_record.is_over]
@@ -596,7 +600,7 @@ class MetadataImage:
         )
         if event.replication_factor:
             topic, _ = require_present(self.partition(event.group), event)
-            return image._with_topic(self._with_factor(topic, event.replication_factor))
+            return image._with_topic(self._with_replication_factor(topic, event.replication_factor))
         node_record = image.nodes.get(event.node)
         if event.kind is OperationKind.MOVE_REPLICA or node_record is None:
             return image
@@ -609,7 +613,7 @@ class MetadataImage:
                 return image
             # The node reports the new disk's boot count when it registers.
             return image._with_node(event.node, id=event.replica, boot_count=BootCount(0))
-        return image._with_leaving(event.node, event.kind is OperationKind.DRAIN_NODE)
+        return image._with_drained_flag(event.node, event.kind is OperationKind.DRAIN_NODE)
 
     def _begin_move(self, move: events.MoveBegun) -> MetadataImage:
         partition = self._require_partition(move, move.group)
@@ -621,14 +625,14 @@ class MetadataImage:
         )
         return self._with_partition(moving)
 
-    def _cancel(self, event: Event, operation: int) -> MetadataImage:
+    def _cancel_operation(self, event: Event, operation: int) -> MetadataImage:
         operation_record = require_present(self.operations.get(operation), event)
         require_consistent(operation_record.state is OperationState.RUNNING, event)
         return self._with_operation(replace(operation_record, state=OperationState.CANCELLING))
 
-    def _end(self, event: events.OperationEnded) -> MetadataImage:
+    def _end_operation(self, event: events.OperationEnded) -> MetadataImage:
         operation_record = require_present(self.operations.get(event.operation), event)
-        require_consistent(not operation_record.is_over and not self.moves_of(event.operation), event)
+        require_consistent(not operation_record.is_over and not self.moving_partitions(event.operation), event)
         state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
         image = self._with_operation(
             replace(operation_record, state=state, reason=event.reason, ended_ms=event.wall_ms)
@@ -638,7 +642,7 @@ class MetadataImage:
             and operation_record.kind is OperationKind.DRAIN_NODE
             and operation_record.node in self.nodes
         ):
-            return image._with_leaving(operation_record.node, False)
+            return image._with_drained_flag(operation_record.node, False)
         return image
 
     def _with_operation(self, operation: OperationRecord) -> MetadataImage:

@@ -37,33 +37,33 @@ class _Change(Generic[KeyT]):
 class SharedMap(Mapping[KeyT, ValueT]):
     """An immutable mapping that is cheap to copy with changes.
 
-    Invariant: the entries are those of `_bulk` without the keys `_removed_keys`, then updated by `_newer`. Dictionaries
-    that two mappings share are never written to.
+    Invariant: the entries are those of `_base_entries` without the keys `_removed_keys`, then updated by
+    `_overlay_entries`. Dictionaries that two mappings share are never written to.
     """
 
-    __slots__ = ("_bulk", "_change", "_length", "_newer", "_removed_keys")
+    __slots__ = ("_base_entries", "_latest_change", "_length", "_overlay_entries", "_removed_keys")
 
     def __init__(self, entries: Mapping[KeyT, ValueT] | None = None) -> None:
-        self._bulk: dict[KeyT, ValueT] = dict(entries or {})
+        self._base_entries: dict[KeyT, ValueT] = dict(entries or {})
         self._removed_keys: set[KeyT] = set()
-        self._newer: dict[KeyT, ValueT] = {}
-        self._length = len(self._bulk)
-        self._change: _Change[KeyT] = _Change()
+        self._overlay_entries: dict[KeyT, ValueT] = {}
+        self._length = len(self._base_entries)
+        self._latest_change: _Change[KeyT] = _Change()
 
     def get(self, key: KeyT, default: Any = None, /) -> Any:
-        if key in self._newer:
-            return self._newer[key]
-        return default if self._removed_keys and key in self._removed_keys else self._bulk.get(key, default)
+        if key in self._overlay_entries:
+            return self._overlay_entries[key]
+        return default if self._removed_keys and key in self._removed_keys else self._base_entries.get(key, default)
 
     def __getitem__(self, key: KeyT) -> ValueT:
-        if key in self._newer:
-            return self._newer[key]
+        if key in self._overlay_entries:
+            return self._overlay_entries[key]
         if key in self._removed_keys:
             raise KeyError(key)
-        return self._bulk[key]
+        return self._base_entries[key]
 
     def __contains__(self, key: object) -> bool:
-        return key in self._newer or (key in self._bulk and key not in self._removed_keys)
+        return key in self._overlay_entries or (key in self._base_entries and key not in self._removed_keys)
 
     def __len__(self) -> int:
         return self._length
@@ -85,17 +85,23 @@ class SharedMap(Mapping[KeyT, ValueT]):
 
     def with_changes(self, changes: Mapping[KeyT, ValueT], gone: Iterable[KeyT] = ()) -> SharedMap[KeyT, ValueT]:
         """Return a copy with the keys in `gone` removed, and then `changes` applied."""
-        if (len(self._newer) + len(self._removed_keys)) ** 2 > 2 * len(self._bulk):
+        if (len(self._overlay_entries) + len(self._removed_keys)) ** 2 > 2 * len(self._base_entries):
             self._flatten()
         after: SharedMap[KeyT, ValueT] = object.__new__(SharedMap)
-        after._bulk, after._removed_keys, after._newer = self._bulk, self._removed_keys.copy(), self._newer.copy()
+        after._base_entries, after._removed_keys, after._overlay_entries = (
+            self._base_entries,
+            self._removed_keys.copy(),
+            self._overlay_entries.copy(),
+        )
         removed = [key for key in dict.fromkeys(gone) if key in self]
         for key in removed:
-            after._newer.pop(key, None)
+            after._overlay_entries.pop(key, None)
             after._removed_keys.add(key)
         after._length = self._length - len(removed) + sum(key not in after for key in changes)
-        after._newer.update(changes)
-        after._change = _Change((*removed, *changes), self._change) if self._change.count < REMEMBERED else _Change()
+        after._overlay_entries.update(changes)
+        after._latest_change = (
+            _Change((*removed, *changes), self._latest_change) if self._latest_change.count < REMEMBERED else _Change()
+        )
         return after
 
     def keys_changed_since(self, before: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
@@ -103,24 +109,24 @@ class SharedMap(Mapping[KeyT, ValueT]):
         if not isinstance(before, SharedMap):
             return None
         keys: list[KeyT] = []
-        change = self._change
-        while change is not before._change:
-            if change.before is None or change.count <= before._change.count:
+        change = self._latest_change
+        while change is not before._latest_change:
+            if change.before is None or change.count <= before._latest_change.count:
                 return None
             keys += reversed(change.keys)
             change = change.before
         return list(dict.fromkeys(keys))[::-1]
 
     def _flatten(self) -> dict[KeyT, ValueT]:
-        if self._newer or self._removed_keys:
-            bulk = self._bulk.copy()
+        if self._overlay_entries or self._removed_keys:
+            bulk = self._base_entries.copy()
             for key in self._removed_keys:
                 bulk.pop(key, None)
-            bulk.update(self._newer)
-            self._bulk = bulk
+            bulk.update(self._overlay_entries)
+            self._base_entries = bulk
             self._removed_keys = set()
-            self._newer = {}
-        return self._bulk
+            self._overlay_entries = {}
+        return self._base_entries
 
 
 def _as_shared_map(mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:

@@ -21,29 +21,29 @@ def fit_to_replicas(settings: TopicSettings, replicas_before: int, replicas: int
     A requested value stays as near as it can. Without one, a majority stays a majority.
     """
     present = settings.min_in_sync_replicas
-    requested = _read_request(settings)
+    requested = _read_requested_value(settings)
     if not requested or _clamp(requested, replicas_before) != present:
         requested = 0 if present == majority(replicas_before) else present
     fitted = replace(settings, min_in_sync_replicas=_clamp(requested, replicas))
-    return fitted if replicas == replicas_before else _write_request(fitted, requested)
+    return fitted if replicas == replicas_before else _with_requested_value(fitted, requested)
 
 
-def forget_other_request(settings: TopicSettings, requested: int) -> TopicSettings:
+def drop_stale_requested_value(settings: TopicSettings, requested: int) -> TopicSettings:
     """Return `settings` without the remembered value, unless that is the one which is `requested` now."""
-    return settings if _read_request(settings) == requested else _write_request(settings, 0)
+    return settings if _read_requested_value(settings) == requested else _with_requested_value(settings, 0)
 
 
 def _clamp(requested: int, replicas: int) -> int:
     return min(max(requested, majority(replicas)), replicas)
 
 
-def _read_request(settings: TopicSettings) -> int:
+def _read_requested_value(settings: TopicSettings) -> int:
     values = [word.removeprefix(_PREFIX) for word in settings.kafka_settings.split() if word.startswith(_PREFIX)]
     return int(values[-1]) if values and values[-1].isdecimal() else 0
 
 
-def _write_request(settings: TopicSettings, requested: int) -> TopicSettings:
-    if _read_request(settings) == requested:
+def _with_requested_value(settings: TopicSettings, requested: int) -> TopicSettings:
+    if _read_requested_value(settings) == requested:
         return settings
     others = [word for word in settings.kafka_settings.split() if not word.startswith(_PREFIX)]
     text = " ".join(sorted([*others, f"{_PREFIX}{requested}"]))

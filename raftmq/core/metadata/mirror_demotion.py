@@ -10,7 +10,13 @@ from raftmq.core.metadata.events import Event, TopicDeleted, TopicDemoted
 from raftmq.core.metadata.exchanges import BindingAdded
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupSet
-from raftmq.core.metadata.topics import CreateTopic, TopicPolicy, alterable_topic, check_mirror_source, create_topic
+from raftmq.core.metadata.topics import (
+    CreateTopic,
+    TopicPolicy,
+    check_mirror_source,
+    create_topic,
+    require_alterable_topic,
+)
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 
 PENDING = "pending failback to "
@@ -30,11 +36,11 @@ def demote_topic(image: MetadataImage, topic_id: int, source: str, epoch: int) -
     if (topic.mirror_source, topic.mirror_epoch) == (source, epoch):
         return []
     if topic.mirror_source or epoch <= topic.mirror_epoch:
-        _expect_pending(topic, epoch)
+        _check_failback_pending(topic, epoch)
     return [TopicDemoted(topic_id, source, epoch)]
 
 
-def replace_topic(
+def replace_with_empty_mirror(
     image: MetadataImage,
     topic_id: int,
     source: str,
@@ -51,7 +57,7 @@ def replace_topic(
     topic = _topic(image, topic_id, source)
     if not partitions:
         raise InvalidArgument("partitions must be at least 1", field="partitions")
-    _expect_pending(topic, epoch)
+    _check_failback_pending(topic, epoch)
     deleted = TopicDeleted(topic_id)
     count = min(partitions, len(topic.partitions))
     request = CreateTopic(
@@ -78,10 +84,10 @@ def _topic(image: MetadataImage, topic_id: int, source: str) -> TopicRecord:
     topic = image.topic_by_id(topic_id)
     if topic is None:
         raise UnknownTopic("the topic was deleted during its failback", field="topic")
-    return alterable_topic(image, topic.name)
+    return require_alterable_topic(image, topic.name)
 
 
-def _expect_pending(topic: TopicRecord, epoch: int) -> None:
+def _check_failback_pending(topic: TopicRecord, epoch: int) -> None:
     if topic.mirror_epoch != epoch or not topic.mirror_source.startswith(PENDING):
         state = f"is a mirror of {topic.mirror_source}" if topic.mirror_source else "is writable"
         raise PreconditionFailed(

@@ -39,7 +39,7 @@ class Share:
 
 
 @frozen
-class Outlook:
+class MoveEstimate:
     moves: tuple[PlannedMove | MoveBegun, ...]
     size: Mapping[GroupId, int]
     """The bytes of a replica of each partition that moves."""
@@ -56,7 +56,7 @@ def moves_of(image: MetadataImage, operation: OperationRecord, in_sync: InSync |
     if operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR:
         moves = list(replication_factor.moves_to_begin(image, operation, in_sync or {}))
     else:
-        moves = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
+        moves = [partition.move for partition in image.moving_partitions(operation.id) if partition.move is not None]
         moves += moves_to_begin(image, operation)
     return [single for move in moves for single in _split_by_replica(image, move)]
 
@@ -80,7 +80,7 @@ def estimate_moves(
     at_once: int = MOVES_AT_ONCE,
     *,
     verify_bytes_per_s: int,
-) -> Outlook:
+) -> MoveEstimate:
     """Estimate how long the replica `moves` will take, and what each node will hold before and after them.
 
     `bytes_per_s` is how fast one replica is copied, and `at_once` is how many are copied in parallel. `preferences` is
@@ -94,13 +94,13 @@ def estimate_moves(
     sizes = [size.get(move.group, 0) if move.target else 0 for move in moves]
     copying_s = max(sum(sizes) / at_once, max(sizes, default=0)) / bytes_per_s
     verified = Counter[NodeId]()
-    for group in {move.group for move in moves if move.source and image.admits(move.source)}:
+    for group in {move.group for move in moves if move.source and image.is_member_or_joining(move.source)}:
         verified.update({replica.node: size.get(group, 0) for replica in after[group]})
     verifying_s = max(verified.values(), default=0) / verify_bytes_per_s
     small = sum(replica_size < SMALL_REPLICA_BYTES for replica_size in sizes)
     waves = max(-(-small // SMALL_MOVES_AT_ONCE), (len(moves) - small) / MOVES_AT_ONCE)
     nodes = sorted({*image.nodes, *(move.source.node for move in moves if move.source)})
-    return Outlook(
+    return MoveEstimate(
         tuple(moves),
         {move.group: size.get(move.group, 0) for move in moves},
         int(1000 * (copying_s + verifying_s)) + round(waves * MOVE_MS),

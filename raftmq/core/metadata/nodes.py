@@ -43,15 +43,15 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
         )
     existing = image.nodes.get(event.id.node)
     if event.id in image.removed:
-        raise was_removed(event.id.node)
+        raise node_removed_error(event.id.node)
     if event.parent:
         _check_parent(image, event)
     if existing is None:
         return [event]
     if existing.parent != event.parent:
         raise PreconditionFailed(
-            f"node {event.id.node} must stay {_role(existing)}, because its replicas were placed for that host, but it "
-            f"now runs as {_role(event)}. Drain and remove it first",
+            f"node {event.id.node} must stay {_describe_process_role(existing)}, because its replicas were placed for "
+            f"that host, but it now runs as {_describe_process_role(event)}. Drain and remove it first",
             field="parent",
         )
     if existing.id != event.id:
@@ -86,11 +86,11 @@ def _check_parent(image: MetadataImage, event: NodeRegistered) -> None:
         )
 
 
-def _role(node: NodeRegistered) -> str:
+def _describe_process_role(node: NodeRegistered) -> str:
     return f"a process of node {node.parent}" if node.parent else "the main process of its host"
 
 
-def was_removed(node: NodeId) -> PreconditionFailed:
+def node_removed_error(node: NodeId) -> PreconditionFailed:
     """Return the error for a node that was removed from the cluster."""
     return PreconditionFailed(
         f"node {node} was removed from the cluster: stop it, or empty its data directory and add it again",

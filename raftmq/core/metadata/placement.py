@@ -108,9 +108,9 @@ def place_replicas(
             f"a replication factor of {replication_factor} needs that many live nodes, but there are only "
             f"{count_hosts(live)}" + (f" (nodes {fenced} are down)" if fenced else "")
         )
-    spread = _Spread(live, already)
+    spread = _ReplicaSpreader(live, already)
     chosen = [spread.choose(replication_factor) for _ in range(partitions)]
-    return _prefer_leaders(chosen, already)
+    return _choose_preferred_leaders(chosen, already)
 
 
 def explicit_placement(
@@ -190,7 +190,7 @@ def choose_replacement(
     )
 
 
-class _Spread:
+class _ReplicaSpreader:
     """Chooses nodes for a partition's replicas one at a time, spreading them over racks and hosts. It considers the
     racks with the fewest replicas of the partition, picks the least loaded of them, and in that rack picks the least
     loaded node whose host has no replica yet.
@@ -201,39 +201,44 @@ class _Spread:
     """
 
     def __init__(self, nodes: Sequence[Candidate], already: Mapping[NodeId, NodeLoad]) -> None:
-        self._racks: dict[tuple[str, int], list[ReplicaId]] = {}
+        self._nodes_by_rack: dict[tuple[str, int], list[ReplicaId]] = {}
         for node in nodes:
-            self._racks.setdefault(node.failure_domain, []).append(node.id)
-        self._host = {node.id: node.host_id for node in nodes}
-        self._hosts_in = {rack: {self._host[member] for member in members} for rack, members in self._racks.items()}
-        self._load = {node.id: already.get(node.id.node, NodeLoad()).replicas for node in nodes}
+            self._nodes_by_rack.setdefault(node.failure_domain, []).append(node.id)
+        self._host_by_node = {node.id: node.host_id for node in nodes}
+        self._hosts_by_rack = {
+            rack: {self._host_by_node[member] for member in members} for rack, members in self._nodes_by_rack.items()
+        }
+        self._replica_count_by_node = {node.id: already.get(node.id.node, NodeLoad()).replicas for node in nodes}
         # Racks are compared by their replicas per node. The weights scale this quotient to an integer.
-        scale = lcm(*(len(members) for members in self._racks.values()))
-        self._weight = {rack: scale // len(members) for rack, members in self._racks.items()}
-        self._rack_load = {rack: sum(self._load[member] for member in members) for rack, members in self._racks.items()}
+        scale = lcm(*(len(members) for members in self._nodes_by_rack.values()))
+        self._rack_load_weights = {rack: scale // len(members) for rack, members in self._nodes_by_rack.items()}
+        self._rack_load = {
+            rack: sum(self._replica_count_by_node[member] for member in members)
+            for rack, members in self._nodes_by_rack.items()
+        }
 
     def choose(self, replication_factor: int) -> Assignment:
         chosen: list[ReplicaId] = []
-        taken = dict.fromkeys(self._racks, 0)
+        taken = dict.fromkeys(self._nodes_by_rack, 0)
         hosts: set[NodeId] = set()
         for _ in range(replication_factor):
             rack = min(
-                (rack for rack in self._racks if not self._hosts_in[rack] <= hosts),
-                key=lambda rack: (taken[rack], self._rack_load[rack] * self._weight[rack], rack),
+                (rack for rack in self._nodes_by_rack if not self._hosts_by_rack[rack] <= hosts),
+                key=lambda rack: (taken[rack], self._rack_load[rack] * self._rack_load_weights[rack], rack),
             )
             node = min(
-                (member for member in self._racks[rack] if self._host[member] not in hosts),
-                key=lambda member: (self._load[member], member),
+                (member for member in self._nodes_by_rack[rack] if self._host_by_node[member] not in hosts),
+                key=lambda member: (self._replica_count_by_node[member], member),
             )
             chosen.append(node)
-            hosts.add(self._host[node])
+            hosts.add(self._host_by_node[node])
             taken[rack] += 1
             self._rack_load[rack] += 1
-            self._load[node] += 1
+            self._replica_count_by_node[node] += 1
         return tuple(chosen)
 
 
-def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, NodeLoad]) -> list[Assignment]:
+def _choose_preferred_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, NodeLoad]) -> list[Assignment]:
     """Put the preferred leader of each partition first, and spread leaders over the nodes as evenly as the replicas
     allow."""
     leaders = {replica: already.get(replica.node, NodeLoad()).leaders for replicas in chosen for replica in replicas}
@@ -242,7 +247,7 @@ def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, NodeL
         leader = min(replicas, key=lambda replica: (leaders[replica], replica))
         leaders[leader] += 1
         first.append(leader)
-    while _move_leader(chosen, first, leaders):
+    while _rebalance_one_leader(chosen, first, leaders):
         pass
     return [
         (leader, *(replica for replica in replicas if replica != leader))
@@ -250,7 +255,7 @@ def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, NodeL
     ]
 
 
-def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: dict[ReplicaId, int]) -> bool:
+def _rebalance_one_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: dict[ReplicaId, int]) -> bool:
     """Make one step towards an even spread of preferred leaders: one node leads one partition fewer, and a node that
     led at least two fewer leads one more. Return False if no such step is possible.
 
@@ -298,7 +303,7 @@ SESSION_MIN_MS = 30_000
 
 
 @frozen
-class Transfer:
+class LeadershipTransfer:
     """A planned leadership transfer of the Raft group `group` from node `source` to node `target`."""
 
     group: GroupId
@@ -314,14 +319,14 @@ def plan_transfers(
     *,
     limit: int,
     resting: Collection[GroupId] = (),
-) -> list[Transfer]:
+) -> list[LeadershipTransfer]:
     """Plan at most `limit` leadership transfers to preferred leaders, sorted by Raft group id.
 
     `leaders` has the known leaders, and `in_sync` the nodes whose replicas are in sync. A group that is missing from
     either gets no transfer. `session_ms` is the age of each node's session, or None if any age will do. The groups
     in `resting` get no transfer now, because one is in progress or has just failed.
     """
-    transfers: list[Transfer] = []
+    transfers: list[LeadershipTransfer] = []
     for group in sorted(image.groups):
         if len(transfers) >= limit:
             break
@@ -337,7 +342,7 @@ def plan_transfers(
         if node.fenced or node.leaving or is_new:
             continue
         if preferred.node in in_sync.get(group, ()):
-            transfers.append(Transfer(group, leader, preferred.node))
+            transfers.append(LeadershipTransfer(group, leader, preferred.node))
     return transfers
 
 
@@ -374,7 +379,7 @@ def plan_voters(
     registered = frozenset(existing_replicas(node.id for node in image.nodes.values()))
     if missing := registered - membership.all:
         return MembershipPlan(Membership(membership.voters, learners=membership.learners | missing))
-    wanted, waits = _voters(image, membership.voters)
+    wanted, waits = _desired_voters(image, membership.voters)
     if wanted != membership.voters and not waits:
         late = sorted(wanted - membership.voters - frozenset(caught_up))
         if not late:
@@ -391,7 +396,7 @@ def plan_voters(
     return MembershipPlan(None, waits)
 
 
-def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:
+def _desired_voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:
     staying = [node for node in image.nodes.values() if not node.leaving and not is_vacant(node.id)]
     kept = frozenset(voter for voter in voters if _remains_voter(image, voter))
     voting_hosts = {host_of(image, voter.node) for voter in kept}

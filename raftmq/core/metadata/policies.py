@@ -52,7 +52,7 @@ class PolicyDeleted:
     @property
     def key(self) -> str:
         """The key of the policy in `MetadataImage.policies`."""
-        return _key(self)
+        return _policy_key(self)
 
 
 @frozen
@@ -70,7 +70,7 @@ class PolicySet:
 
     @property
     def key(self) -> str:
-        return _key(self)
+        return _policy_key(self)
 
 
 PolicyEvent = PolicySet | PolicyDeleted
@@ -78,7 +78,7 @@ RankedPolicies = Mapping[str, tuple[PolicySet, ...]]
 """The policies by the prefix of their virtual host, with the highest priority first."""
 
 
-def _key(policy: PolicyEvent) -> str:
+def _policy_key(policy: PolicyEvent) -> str:
     return f"{VirtualHost(policy.vhost).prefix}/{'operator' if policy.is_operator else 'user'}/{policy.name}"
 
 

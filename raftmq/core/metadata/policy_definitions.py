@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any
 
 from raftmq.common.settings_schema import AGE_MAX_MS
-from raftmq.common.virtual_hosts import sibling_name
+from raftmq.common.virtual_hosts import name_in_same_vhost
 from raftmq.core.metadata.exchanges import ROUTING_KEY_BYTES_MAX
 from raftmq.core.metadata.validation import check_name
 from raftmq.errors import InvalidArgument
@@ -93,7 +93,7 @@ def normalize_definition(text: str) -> str:
         raise InvalidArgument('must be a JSON object, such as {"max-length": 1000}', field=_FIELD)
     for key, value in definition.items():
         check_key(key, value)
-    if dead_letters_anywhere(definition):
+    if may_dead_letter_to_any_queue(definition):
         raise InvalidArgument(
             f"a policy that dead-letters to the default exchange must have a {DEAD_LETTER_KEY}, or publishers could "
             "send dead letters to any queue",
@@ -102,7 +102,7 @@ def normalize_definition(text: str) -> str:
     return encode(definition)
 
 
-def dead_letters_anywhere(definition: Definition) -> bool:
+def may_dead_letter_to_any_queue(definition: Definition) -> bool:
     """Return whether dead letters go to the default exchange with their own routing key, which can name any queue."""
     return definition.get(DEAD_LETTER_EXCHANGE) in ("", DEFAULT_EXCHANGE) and not definition.get(DEAD_LETTER_KEY)
 
@@ -118,13 +118,13 @@ def check_key(key: str, value: object) -> None:
         if value not in _OVERFLOWS:
             problem = f"must be one of {', '.join(_OVERFLOWS)}"
     elif key == MAX_AGE:
-        if not interval_ms(value):
+        if not parse_interval_ms(value):
             problem = "must be an interval such as 7D, with the unit Y, M, D, h, m or s"
     elif key in _NAMES:
         if not isinstance(value, str) or len(value.encode(errors="replace")) > ROUTING_KEY_BYTES_MAX:
             problem = f"must be a string of at most {ROUTING_KEY_BYTES_MAX} bytes"
         elif value and key != DEAD_LETTER_KEY:
-            check_name(sibling_name("", value), _FIELD, "an exchange")
+            check_name(name_in_same_vhost("", value), _FIELD, "an exchange")
     elif key not in STORAGE_KEYS:
         problem = f"is not supported: a key must be one of {', '.join(SUPPORTED_KEYS)}"
     elif not all(isinstance(item, str | int) for item in (value if isinstance(value, list) else [value])):
@@ -133,7 +133,7 @@ def check_key(key: str, value: object) -> None:
         raise InvalidArgument(f"{key[:100]!r} {problem}", field=_FIELD)
 
 
-def interval_ms(value: object) -> int:
+def parse_interval_ms(value: object) -> int:
     """Return the milliseconds of an interval in RabbitMQ's syntax, such as "7D", or 0 if `value` is not one."""
     match = _INTERVAL.fullmatch(value) if isinstance(value, str) else None
     return 0 if match is None else min(int(match[1]) * _UNIT_S[match[2]] * 1000, AGE_MAX_MS)
@@ -141,7 +141,7 @@ def interval_ms(value: object) -> int:
 
 def retention_limits(given: Definition, prefix: str = "") -> dict[str, int]:
     """Return the topic settings for the retention limits in a stream's policy or, with `prefix` "x-", its arguments."""
-    limits = {"retention_ms": age_ms} if (age_ms := interval_ms(given.get(prefix + MAX_AGE))) else {}
+    limits = {"retention_ms": age_ms} if (age_ms := parse_interval_ms(given.get(prefix + MAX_AGE))) else {}
     if (size := given.get(prefix + MAX_BYTES)) is not None:
         limits["retention_bytes"] = min(max(size, 1), 2**62)  # In the settings, 0 would mean no limit.
     return limits
@@ -182,7 +182,7 @@ def with_operator_policy(definition: Definition, operator: Definition) -> Defini
     keys that both set, the operator policy wins.
     """
     merged = _merge_arguments(definition, operator, lambda _: True)
-    if dead_letters_anywhere(merged):
+    if may_dead_letter_to_any_queue(merged):
         del merged[DEAD_LETTER_EXCHANGE]  # see ``normalize_definition``
     return merged
 
@@ -193,7 +193,7 @@ def queue_type(arguments: Mapping[str, Any]) -> str:
     return str(given) if given in (QUORUM, STREAM) else CLASSIC
 
 
-def overflow_of(requested: str, arguments: Mapping[str, Any]) -> str:
+def overflow_behavior(requested: str, arguments: Mapping[str, Any]) -> str:
     """Return the overflow behavior of an AMQP queue. RabbitMQ's quorum queues accept ``reject-publish-dlx``, but drop
     their oldest message instead.
     """
@@ -222,18 +222,18 @@ def effective_settings(
     """
     settings = _with_length_limits(own_settings, definition, arguments)
     if (ttl_ms := definition.get("message-ttl")) is not None:
-        settings = replace(settings, message_ttl_ms=_lower(settings.message_ttl_ms, ttl_ms or AT_ONCE_MS))
+        settings = replace(settings, message_ttl_ms=_stricter_limit(settings.message_ttl_ms, ttl_ms or AT_ONCE_MS))
     if (returns_max := definition.get("delivery-limit")) is not None:
         chosen = own_settings.deliveries_max if arguments is None or "x-delivery-limit" in arguments else 0
-        settings = replace(settings, deliveries_max=_lower(chosen, returns_max + 1))
+        settings = replace(settings, deliveries_max=_stricter_limit(chosen, returns_max + 1))
         if arguments is not None and settings.deliveries_max:
             settings = replace(settings, at_end="park")
     if ALERT_AFTER in definition and own_settings.alert_after_ms == QUEUE_GROUP_SETTINGS["alert_after_ms"].default:
         settings = replace(settings, alert_after_ms=definition[ALERT_AFTER])
-    return _with_dead_letters(topic, settings, definition, arguments)
+    return _with_dead_letter_settings(topic, settings, definition, arguments)
 
 
-def _lower(first: int, other: int) -> int:
+def _stricter_limit(first: int, other: int) -> int:
     """Return the lower of two limits, where 0 means no limit."""
     return min(first or other, other or first)
 
@@ -245,16 +245,16 @@ def _with_length_limits(
     overflow = definition.get(OVERFLOW, "drop-head")
     if arguments and "x-overflow" in arguments and (OVERFLOW not in definition or queue_type(arguments) == CLASSIC):
         overflow = arguments["x-overflow"]
-    overflow = overflow_of(overflow, arguments or {})
+    overflow = overflow_behavior(overflow, arguments or {})
     settings = own_settings
     if 0 in limits.values():  # In the settings, 0 would mean no limit.
         if arguments is not None and overflow == "drop-head":  # The AMQP listener enforces it with a TTL.
-            settings = replace(settings, message_ttl_ms=_lower(own_settings.message_ttl_ms, AT_ONCE_MS))
+            settings = replace(settings, message_ttl_ms=_stricter_limit(own_settings.message_ttl_ms, AT_ONCE_MS))
         else:  # A queue that rejects publishers must keep the messages that it already has.
             limits = {"max-length": 1}
     if records := limits.get("max-length"):
-        settings = replace(settings, max_depth_records=_lower(own_settings.max_depth_records, records))
-    if (size := limits.get("max-length-bytes")) and _lower(own_settings.max_depth_bytes, size) == size:
+        settings = replace(settings, max_depth_records=_stricter_limit(own_settings.max_depth_records, records))
+    if (size := limits.get("max-length-bytes")) and _stricter_limit(own_settings.max_depth_bytes, size) == size:
         settings = replace(settings, max_depth_bytes=size, depth_values_only=True)
     if not settings.depth or (own_settings.depth and OVERFLOW not in definition):
         return settings
@@ -266,7 +266,7 @@ def _with_length_limits(
     )
 
 
-def _with_dead_letters(
+def _with_dead_letter_settings(
     topic: str, own_settings: QueueSettings, definition: Definition, arguments: Mapping[str, Any] | None
 ) -> QueueSettings:
     key = definition.get(DEAD_LETTER_KEY, "")
@@ -285,8 +285,8 @@ def _with_dead_letters(
         return own_settings
     parking = replace(parking, dead_letter_remove=True)
     if exchange not in ("", DEFAULT_EXCHANGE) or arguments is not None:
-        exchange = sibling_name(topic, exchange or DEFAULT_EXCHANGE)
+        exchange = name_in_same_vhost(topic, exchange or DEFAULT_EXCHANGE)
         return replace(parking, dead_letter_exchange=exchange, dead_letter_routing_key=key)
     # Only the AMQP listener has a default exchange. It would route to the queue that the key names.
-    destination = sibling_name(topic, key)
+    destination = name_in_same_vhost(topic, key)
     return own_settings if destination == topic else replace(parking, dead_letter_topic=destination)

@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from raftmq.common.virtual_hosts import local_name, prefix_of, sibling_name
+from raftmq.common.virtual_hosts import local_name, name_in_same_vhost, prefix_of
 from raftmq.core.metadata import policy_definitions as definitions
 from raftmq.core.metadata import streams
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
-from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES, PROTOCOL_GROUPS, keeps_topic
+from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES, PROTOCOL_GROUPS, must_keep_topic
 from raftmq.core.metadata.events import (
     ClusterVersionRaised,
     Event,
@@ -36,7 +36,7 @@ from raftmq.core.metadata.policies import matching_policies
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet, work_queues_of
 
 
-def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
+def _declared_name_and_arguments(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
     """Return the name that clients use for a topic or an exchange, and its arguments if an AMQP client declared it.
 
     Users can write any label. A name that does not map to `key` is ignored, so that a client cannot choose another
@@ -46,7 +46,7 @@ def _declaration(key: str, label: str) -> tuple[str, Mapping[str, Any] | None]:
         declared = json.loads(label)
         name = declared["name"]
         arguments = declared.get("arguments", {})
-        if isinstance(name, str) and isinstance(arguments, dict) and sibling_name(key, name) == key:
+        if isinstance(name, str) and isinstance(arguments, dict) and name_in_same_vhost(key, name) == key:
             return name, arguments
     except (ValueError, LookupError, TypeError, RecursionError):
         pass
@@ -63,9 +63,9 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     """
     groups = work_queues_of(image, topic.topic_id)
     prefix = prefix_of(topic.name)
-    if streams.is_own(topic.settings):
+    if streams.was_created_as_stream(topic.settings):
         return matching_policies(
-            image, prefix, _declaration(topic.name, topic.settings.amqp_settings)[0], definitions.STREAM
+            image, prefix, _declared_name_and_arguments(topic.name, topic.settings.amqp_settings)[0], definitions.STREAM
         )
     if (
         not groups
@@ -74,7 +74,7 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
         or topic.name == prefix + DELAYED_MESSAGES
     ):
         return None
-    name, arguments = _declaration(topic.name, topic.settings.amqp_settings)
+    name, arguments = _declared_name_and_arguments(topic.name, topic.settings.amqp_settings)
     kind = (
         definitions.QUORUM
         if arguments is None or streams.is_adopted(topic.settings)
@@ -83,22 +83,24 @@ def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy |
     if (policy := matching_policies(image, prefix, name, kind)) is None:
         return None
     unused_ms = definitions.decode(policy.definition).get(definitions.EXPIRES)
-    if unused_ms and groups[0].name in PROTOCOL_GROUPS and not keeps_topic(image, topic, groups[0].name):
+    if unused_ms and groups[0].name in PROTOCOL_GROUPS and not must_keep_topic(image, topic, groups[0].name):
         return replace(policy, unused_ms=unused_ms)
     return policy
 
 
 def _policy_of_exchange(image: MetadataImage, exchange: ExchangeRecord) -> AppliedPolicy | None:
-    name, arguments = _declaration(exchange.name, exchange.label)
+    name, arguments = _declared_name_and_arguments(exchange.name, exchange.label)
     if (policy := matching_policies(image, prefix_of(exchange.name), name, definitions.EXCHANGE)) is None:
         return None
     if exchange.alternate or definitions.ALTERNATE_EXCHANGE in (arguments or ()):
         return policy
     alternate = definitions.decode(policy.definition).get(definitions.ALTERNATE_EXCHANGE, "")
-    return replace(policy, alternate=sibling_name(exchange.name, alternate))
+    return replace(policy, alternate=name_in_same_vhost(exchange.name, alternate))
 
 
-def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterable[str] = ()) -> list[Event]:
+def policy_update_events(
+    image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterable[str] = ()
+) -> list[Event]:
     """Return the events that bring these topics and exchanges in line with the current policies. Names that do not
     exist are skipped.
     """
@@ -108,8 +110,12 @@ def updates(image: MetadataImage, topics: Iterable[str] = (), exchanges: Iterabl
             events.append(PolicyApplied(topic.topic_id, "", policy))
         for group in image.queue_groups_of(topic.topic_id):
             settings = group.own_settings
-            if policy is not None and not (settings.is_share or streams.is_own(topic.settings)):
-                arguments = _declaration(topic.name, topic.settings.amqp_settings)[1] if group.name == AMQP else None
+            if policy is not None and not (settings.is_share or streams.was_created_as_stream(topic.settings)):
+                arguments = (
+                    _declared_name_and_arguments(topic.name, topic.settings.amqp_settings)[1]
+                    if group.name == AMQP
+                    else None
+                )
                 definition = definitions.decode(policy.definition)
                 settings = definitions.effective_settings(topic.name, settings, definition, arguments)
             if settings != group.settings:
@@ -142,4 +148,4 @@ def policy_events_for_change(before: MetadataImage, after: MetadataImage, decide
             topic_ids |= dict.fromkeys(sorted({group.topic_id for _, group in migrated if group}))
         elif isinstance(event, ExchangeDeclared | ExchangeRelabelled):
             exchanges[event.name] = None
-    return updates(after, (after.topic_names.get(topic_id, "") for topic_id in topic_ids), exchanges)
+    return policy_update_events(after, (after.topic_names.get(topic_id, "") for topic_id in topic_ids), exchanges)

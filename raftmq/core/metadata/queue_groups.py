@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata import virtual_hosts
@@ -125,12 +125,12 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
         )
     check_settings(request.settings)
     if existing_group is not None:
-        _check_unalterable(existing_group.settings, request.settings)
+        _check_immutable_settings(existing_group.settings, request.settings)
     elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
         raise PreconditionFailed(
             f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
         )
-    _check_dead_letters(image, request)
+    _check_dead_letter_topic(image, request)
     if existing_group is not None and existing_group.own_settings == request.settings:
         return []
     number = image.next_queue_group_id if existing_group is None else existing_group.id
@@ -191,7 +191,7 @@ def check_group_name(name: str) -> None:
     check_name(name, "group", GROUP)
 
 
-def has_power_over_topic(settings: QueueSettings) -> bool:
+def affects_retention_or_publish(settings: QueueSettings) -> bool:
     """Return whether a queue group with these settings decides what its topic retains or accepts."""
     return settings.retention != "log" or settings.depth.holds_back
 
@@ -200,7 +200,7 @@ def check_settings(settings: QueueSettings) -> None:
     """Validate a queue group's settings. Raises InvalidArgument, which names the field of the request."""
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
-    if settings.is_share and has_power_over_topic(settings):
+    if settings.is_share and affects_retention_or_publish(settings):
         raise InvalidArgument(
             "a share group only reads its topic: to remove records or hold back producers, it needs kind=queue",
             field="settings.kind",
@@ -221,12 +221,14 @@ def check_settings(settings: QueueSettings) -> None:
         )
 
 
-def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
+def _check_dead_letter_topic(image: MetadataImage, request: SetQueueGroup) -> None:
     """Validate the dead-letter topic. Raises InvalidArgument or UnknownTopic."""
     name = request.settings.dead_letter_topic
     field = "settings.dead_letter_topic"
-    virtual_hosts.require_same(request.topic, name, field)
-    virtual_hosts.require_same(request.topic, request.settings.dead_letter_exchange, "settings.dead_letter_exchange")
+    virtual_hosts.require_same_vhost(request.topic, name, field)
+    virtual_hosts.require_same_vhost(
+        request.topic, request.settings.dead_letter_exchange, "settings.dead_letter_exchange"
+    )
     if not name:
         if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
             raise InvalidArgument("dead_letter_remove requires a dead-letter topic or exchange", field=field)
@@ -235,7 +237,7 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
             "the dead-letter topic must not be the queue's own topic, or failed messages would be delivered again",
             field=field,
         )
-    elif is_own(name):
+    elif is_internal_topic_name(name):
         raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field=field)
     elif name not in image.topics:
         raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
@@ -266,7 +268,7 @@ def _has_dead_letter_cycle(image: MetadataImage, request: SetQueueGroup) -> bool
     return False
 
 
-def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
+def _check_immutable_settings(present: QueueSettings, wanted: QueueSettings) -> None:
     """Reject changes to immutable queue group settings, on which the state in the partitions' logs depends."""
     for option in QUEUE_GROUP_SETTINGS:
         if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):

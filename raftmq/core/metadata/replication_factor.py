@@ -17,7 +17,7 @@ from raftmq.core.metadata.cluster_operations import (
     MoveSlots,
     operation_started,
     require_topic,
-    with_min_in_sync,
+    with_min_in_sync_update,
 )
 from raftmq.core.metadata.events import Event, MoveBegun, OperationKind
 from raftmq.core.metadata.image import (
@@ -48,7 +48,7 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
         raise PreconditionFailed(
             f"cluster operation {running.id} is already changing the replication factor of {name}", field="topic"
         )
-    nodes = _candidates(image)
+    nodes = _candidate_nodes(image)
     up = {number for number, node in image.nodes.items() if not node.fenced}
     if factor > image.hosts:
         raise PreconditionFailed(
@@ -83,17 +83,23 @@ def grow_internal_topics(image: MetadataImage, factor: int, wall_ms: int) -> lis
 def _operation_started_event(image: MetadataImage, topic: TopicRecord, factor: int, wall_ms: int) -> Event:
     kind = OperationKind.CHANGE_REPLICATION_FACTOR
     group = topic.partitions[0].group
-    event = operation_started(image, kind, NodeId(0), wall_ms, None, group=group, moves=_difference(topic, factor))
+    event = operation_started(
+        image, kind, NodeId(0), wall_ms, None, group=group, moves=_replica_count_difference(topic, factor)
+    )
     return replace(event, replication_factor=factor)
 
 
 def moves_left(image: MetadataImage, operation: OperationRecord) -> int:
     """Return how many replicas are still to be added or removed."""
     topic_and_partition = image.partition(operation.group)
-    return 0 if topic_and_partition is None else _difference(topic_and_partition[0], operation.replication_factor)
+    return (
+        0
+        if topic_and_partition is None
+        else _replica_count_difference(topic_and_partition[0], operation.replication_factor)
+    )
 
 
-def _difference(topic: TopicRecord, factor: int) -> int:
+def _replica_count_difference(topic: TopicRecord, factor: int) -> int:
     return sum(abs(len(partition.replicas) - factor) for partition in topic.partitions)
 
 
@@ -106,7 +112,7 @@ def next_moves(
     for move in moves_to_begin(image, operation, in_sync, slots.has_room_for):
         slots.take(move.group)
         begun.append(move)
-    return with_min_in_sync(image, operation.group, begun)
+    return with_min_in_sync_update(image, operation.group, begun)
 
 
 def moves_to_begin(
@@ -118,7 +124,7 @@ def moves_to_begin(
     """Yield the moves that the operation has not started yet. A partition that cannot change now is skipped."""
     topic_and_partition = image.partition(operation.group)
     factor = operation.replication_factor
-    nodes = _candidates(image)
+    nodes = _candidate_nodes(image)
     loads = dict(image.loads)
     partitions = () if topic_and_partition is None else topic_and_partition[0].partitions
     leaders = Counter(partition.replicas_after[0] for partition in partitions)
@@ -131,7 +137,7 @@ def moves_to_begin(
             yield MoveBegun(operation.id, partition.group, None, None, replicas)
 
 
-def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync: InSync) -> list[NodeId]:
+def find_blocking_nodes(image: MetadataImage, operation: OperationRecord, in_sync: InSync) -> list[NodeId]:
     """Return the nodes whose return may let the operation start its remaining moves: those with a replica that is down
     or out of sync, and for a higher factor all that are down.
     """
@@ -147,7 +153,7 @@ def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync
     return sorted(awaited)
 
 
-def _candidates(image: MetadataImage) -> list[Candidate]:
+def _candidate_nodes(image: MetadataImage) -> list[Candidate]:
     """Return all nodes. Those that are down or drained count as fenced."""
     return [Candidate(node.id, node.rack, node.fenced or node.leaving, node.parent) for node in image.nodes.values()]
 
@@ -180,13 +186,13 @@ def _resize_replica_set(
         leader = min(live, key=lambda replica: leaders.get(replica, 0) - (replica == partition.replicas[0]))
         replicas.sort(key=lambda replica: replica != leader)
     while len(replicas) > factor:
-        removed = _least_useful(replicas, nodes_by_id, loads)
+        removed = _least_useful_replica(replicas, nodes_by_id, loads)
         replicas.remove(removed)
         loads[removed.node] = NodeLoad(loads.get(removed.node, NodeLoad()).replicas - 1)
     return tuple(replicas) if len(replicas) == factor else ()
 
 
-def _least_useful(
+def _least_useful_replica(
     replicas: list[ReplicaId], nodes: Mapping[ReplicaId, Candidate], loads: Mapping[NodeId, NodeLoad]
 ) -> ReplicaId:
     racks = Counter(nodes[replica].failure_domain for replica in replicas)

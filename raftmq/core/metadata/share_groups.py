@@ -79,7 +79,7 @@ def queue_groups_of(image: MetadataImage, group: ShareGroupSet) -> dict[str, Que
     }
 
 
-def with_kinds(image: MetadataImage) -> MetadataImage:
+def with_share_kind_backfilled(image: MetadataImage) -> MetadataImage:
     """Give the kind "share" to the queue groups that share groups created before there were kinds.
 
     They are known by their limit, which counts deliveries and not failures. Any other keeps its claim on the records.
@@ -91,7 +91,7 @@ def with_kinds(image: MetadataImage) -> MetadataImage:
             if (
                 own_settings.deliveries_max
                 and not own_settings.attempts_max
-                and not queue_groups.has_power_over_topic(own_settings)
+                and not queue_groups.affects_retention_or_publish(own_settings)
             ):
                 event = QueueGroupSet(
                     queue_group.id, queue_group.topic_id, queue_group.name, replace(own_settings, kind="share")

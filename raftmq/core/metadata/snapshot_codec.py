@@ -249,19 +249,23 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         raise ValueError("the stored metadata snapshot has no header")
     head = _parse_single_row(rows_pb2.MetadataHeaderRow, tables[Table.HEADER])
     nodes = _parse_single_row(rows_pb2.MetadataNodesRow, tables[Table.NODES])
-    operations = _records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
-    quotas = _records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
-    vhosts = _records(VirtualHostCreated, storage_pb2.VirtualHostCreated, tables[Table.VIRTUAL_HOST])
-    vhost_settings = _records(VirtualHostAltered, storage_pb2.VirtualHostAltered, tables[Table.VIRTUAL_HOST_SETTINGS])
-    share_groups = _records(ShareGroupSet, storage_pb2.ShareGroupSet, tables[Table.SHARE_GROUP])
+    operations = _decode_records(OperationRecord, rows_pb2.MetadataOperationRow, tables[Table.OPERATION])
+    quotas = _decode_records(ClientQuotaSet, storage_pb2.ClientQuotaSet, tables[Table.QUOTA])
+    vhosts = _decode_records(VirtualHostCreated, storage_pb2.VirtualHostCreated, tables[Table.VIRTUAL_HOST])
+    vhost_settings = _decode_records(
+        VirtualHostAltered, storage_pb2.VirtualHostAltered, tables[Table.VIRTUAL_HOST_SETTINGS]
+    )
+    share_groups = _decode_records(ShareGroupSet, storage_pb2.ShareGroupSet, tables[Table.SHARE_GROUP])
     image = MetadataImage(
         **{name: getattr(head, name) for name in _COUNTERS},
         nodes=_index_by(lambda node: node.id.node, (from_message(NodeRecord, node) for node in nodes.nodes)),
         removed=frozenset(ReplicaId(NodeId(disk.node), StoreId(disk.store)) for disk in nodes.removed),
         topics=_index_by(lambda topic: topic.name, _decode_topics(tables[Table.TOPIC], tables[Table.PARTITION])),
         operations=_index_by(lambda operation: operation.id, operations),
-        queue_groups=_index_by(lambda group: group.id, _queue_groups(tables[Table.QUEUE_GROUP])),
-        policies=_index_by(lambda policy: policy.key, _records(PolicySet, storage_pb2.PolicySet, tables[Table.POLICY])),
+        queue_groups=_index_by(lambda group: group.id, _decode_queue_groups(tables[Table.QUEUE_GROUP])),
+        policies=_index_by(
+            lambda policy: policy.key, _decode_records(PolicySet, storage_pb2.PolicySet, tables[Table.POLICY])
+        ),
         quotas=_index_by(lambda quota: quota.client_id, quotas),
         exchanges=_index_by(
             lambda exchange: exchange.name, _decode_exchanges(tables[Table.EXCHANGE], tables[Table.BINDING])
@@ -270,7 +274,7 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         virtual_host_settings=_index_by(lambda vhost: VirtualHost(vhost.name).prefix, vhost_settings),
         share_groups=_index_by(lambda group: group.name, share_groups),
         users=_decode_users(tables),
-        rules=with_rules({}, list(_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
+        rules=with_rules({}, list(_decode_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
     )
     return image.with_rebuilt_indexes(), head.applied
 
@@ -283,7 +287,7 @@ def _parse_single_row(message: type[Message], rows: _Rows) -> Any:
     return parse_strictly(message, value)
 
 
-def _records(cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
+def _decode_records(cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
     return (from_message(cls, parse_strictly(message, value)) for _, value in rows)
 
 
@@ -311,7 +315,7 @@ def _decode_topics(topic_rows: _Rows, partition_rows: _Rows) -> Iterator[TopicRe
         yield from_message(TopicRecord, topic, partitions=partitions, settings=settings)
 
 
-def _queue_groups(rows: _Rows) -> Iterator[QueueGroupRecord]:
+def _decode_queue_groups(rows: _Rows) -> Iterator[QueueGroupRecord]:
     for _, value in rows:
         row = parse_strictly(rows_pb2.MetadataQueueGroupRow, value)
         settings = _decode_settings(QueueSettings, row.settings)
@@ -338,9 +342,9 @@ def _decode_users(tables: Mapping[Table, _Rows]) -> Users:
     return from_message(
         Users,
         _parse_single_row(rows_pb2.MetadataUsersRow, tables[Table.USERS]),
-        by_name=_index_by(lambda user: user.name, _records(UserSet, storage_pb2.UserSet, tables[Table.USER])),
+        by_name=_index_by(lambda user: user.name, _decode_records(UserSet, storage_pb2.UserSet, tables[Table.USER])),
         keys=_index_by(
-            lambda key: key.key_id, _records(AccessKeyMade, storage_pb2.AccessKeyMade, tables[Table.ACCESS_KEY])
+            lambda key: key.key_id, _decode_records(AccessKeyMade, storage_pb2.AccessKeyMade, tables[Table.ACCESS_KEY])
         ),
         ended=MappingProxyType(ended),
     )

@@ -33,7 +33,7 @@ class MetadataMachine(StateMachine):
         """The image and the applied index that the rows taken so far represent."""
 
     @property
-    def has_snapshots(self) -> bool:
+    def supports_snapshots(self) -> bool:
         """Whether the cluster version allows metadata snapshots and truncation of the metadata log."""
         return self.image.cluster_version >= METADATA_SNAPSHOTS
 
@@ -52,7 +52,7 @@ class MetadataMachine(StateMachine):
     def apply(self, entry: LogEntry) -> list[Event]:
         """Apply a committed entry, and return its events in order. Raises PoisonEntry; the state has not changed
         then."""
-        self._check_next(entry)
+        self._check_next_entry(entry)
         if entry.kind is EntryKind.DATA:
             raise poison_entry_error(entry, "holds records, which are not allowed in the metadata log")
         happened: list[Event] = []
@@ -70,11 +70,11 @@ class MetadataMachine(StateMachine):
         changes = self._changes_since(MetadataImage())
         return [(StateKind.METADATA, key, value) for key, value in changes if value is not None]
 
-    def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
+    def take_changed_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         """Return the key-value pairs of the metadata snapshot that changed since the last call, in key order. They must
         be written to disk atomically. The first call after the cluster version allows snapshots returns all of them.
         """
-        if not self.has_snapshots or self._stored_index == self.applied_index:
+        if not self.supports_snapshots or self._stored_index == self.applied_index:
             return []
         changes = self._changes_since(self._stored_image)
         self._stored_image, self._stored_index = self.image, self.applied_index
@@ -95,7 +95,7 @@ class MetadataMachine(StateMachine):
                 image = image.replay(event)
         except PoisonEntry as error:
             raise poison_entry_error(entry, f"cannot be replayed: {error}") from None
-        if raft_start and not self.has_snapshots:
+        if raft_start and not self.supports_snapshots:
             raise poison_entry_error(
                 entry, f"truncates the metadata log, which cluster version {self.image.cluster_version} does not allow"
             )

@@ -24,7 +24,7 @@ from raftmq.settings import TopicSettings
 
 
 @lru_cache(4_096)
-def _declaration(label: str) -> dict[str, Any]:
+def _parse_stream_label(label: str) -> dict[str, Any]:
     """Parse the label of a stream. Any other text, which users are free to write, has an empty result."""
     try:
         declared: dict[str, Any] = json.loads(label) if STREAM in label else {}
@@ -34,19 +34,19 @@ def _declaration(label: str) -> dict[str, Any]:
 
 
 def is_stream(settings: TopicSettings) -> bool:
-    return bool(_declaration(settings.amqp_settings))
+    return bool(_parse_stream_label(settings.amqp_settings))
 
 
 def is_adopted(settings: TopicSettings) -> bool:
-    return _declaration(settings.amqp_settings).get("is_adopted") is True
+    return _parse_stream_label(settings.amqp_settings).get("is_adopted") is True
 
 
-def is_own(settings: TopicSettings) -> bool:
+def was_created_as_stream(settings: TopicSettings) -> bool:
     """Return whether the topic was created as a stream."""
     return is_stream(settings) and not is_adopted(settings)
 
 
-def check_partitions(name: str, settings: TopicSettings, partitions: int) -> None:
+def check_single_partition(name: str, settings: TopicSettings, partitions: int) -> None:
     """Raise PreconditionFailed if a stream would have more than one partition."""
     if partitions > 1 and is_stream(settings):
         raise PreconditionFailed(
@@ -61,5 +61,7 @@ def retention_of(topic: TopicRecord) -> tuple[int, int]:
     """
     settings = topic.settings
     policy = topic.policy
-    given = retention_limits(decode(policy.definition)) if policy is not None and is_own(settings) else {}
+    given = (
+        retention_limits(decode(policy.definition)) if policy is not None and was_created_as_stream(settings) else {}
+    )
     return given.get("retention_ms", settings.retention_ms), given.get("retention_bytes", settings.retention_bytes)

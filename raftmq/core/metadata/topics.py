@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
-from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
 from raftmq.common.settings_schema import Value
@@ -29,7 +29,7 @@ from raftmq.core.metadata.events import (
     TopicDeleted,
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.min_in_sync import forget_other_request
+from raftmq.core.metadata.min_in_sync import drop_stale_requested_value
 from raftmq.core.metadata.placement import (
     Candidate,
     count_hosts,
@@ -143,9 +143,9 @@ def create_topic(
     partitions = request.partitions or policy.partitions
     replicas = request.replication_factor or policy.replication_factor
     check_range(partitions, 1, policy.partitions_max, "partitions")
-    streams.check_partitions(request.name, request.settings, partitions)
+    streams.check_single_partition(request.name, request.settings, partitions)
     check_range(replicas, 1, _REPLICAS_MAX, "replication_factor")
-    candidates = _candidates(image)
+    candidates = _candidate_nodes(image)
     if replicas > (hosts := count_hosts(candidates)):
         note = " (the processes of one host count as one node)" if hosts < len(candidates) else ""
         raise PreconditionFailed(
@@ -161,7 +161,7 @@ def create_topic(
             f"the cluster has {len(image.topics)} topics and allows no more: delete some, or raise limits.max_topics",
             field="name",
         )
-    _check_total(image, partitions, policy)
+    _check_cluster_partition_limit(image, partitions, policy)
     if request.assignments:
         placed = explicit_placement(request.assignments, candidates, partitions, replicas)
     else:
@@ -193,7 +193,7 @@ def create_internal_topic(
     """
     if INTERNAL_TOPICS[kind] in image.topics:
         return []
-    staying = _candidates(image)
+    staying = _candidate_nodes(image)
     replicas = min(replicas, count_hosts(staying))
     staying = eligible_nodes(staying, replicas)
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
@@ -205,7 +205,7 @@ def create_internal_topic(
     return [TopicCreated(image.next_topic_id, INTERNAL_TOPICS[kind], replicas, assigned, settings, kind=kind)]
 
 
-def _candidates(image: MetadataImage) -> list[Candidate]:
+def _candidate_nodes(image: MetadataImage) -> list[Candidate]:
     """Return the nodes that may get replicas, which are those that are not drained."""
     return [
         Candidate(node.id, node.rack, node.fenced, node.parent) for node in image.nodes.values() if not node.leaving
@@ -237,7 +237,7 @@ def alter_topic(
     Raises UnknownTopic, InvalidArgument, which names the field, UnexpectedVersion, and the errors of ``create_topic``
     about replicas and the number of partitions.
     """
-    topic = alterable_topic(image, request.name)
+    topic = require_alterable_topic(image, request.name)
     if request.expected_version not in (0, topic.version):
         raise UnexpectedVersion(
             f"topic {topic.name} is at version {topic.version}, but the request expected version "
@@ -254,11 +254,11 @@ def alter_topic(
     changes: dict[str, Any] = {**request.changes}
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     if "min_in_sync_replicas" in changes and "kafka_settings" not in changes:
-        settings = forget_other_request(settings, changes["min_in_sync_replicas"])
+        settings = drop_stale_requested_value(settings, changes["min_in_sync_replicas"])
     _check_tiering_change(topic, settings)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions
-    streams.check_partitions(topic.name, settings, wanted)
+    streams.check_single_partition(topic.name, settings, wanted)
     return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable, request.assignments)
 
 
@@ -290,11 +290,11 @@ def _add_partitions(
             field="partitions",
         )
     check_range(wanted, 1, policy.partitions_max, "partitions")
-    _check_total(image, wanted - present, policy)
+    _check_cluster_partition_limit(image, wanted - present, policy)
     if assignments:
-        placed = explicit_placement(assignments, _candidates(image), wanted - present, topic.replicas)
+        placed = explicit_placement(assignments, _candidate_nodes(image), wanted - present, topic.replicas)
     else:
-        nodes = eligible_nodes(_candidates(image), topic.replicas, unreachable)
+        nodes = eligible_nodes(_candidate_nodes(image), topic.replicas, unreachable)
         placed = place_replicas(nodes, wanted - present, topic.replicas, image.loads)
     return [PartitionsAdded(topic.topic_id, _partition_assignment_events(image, placed, present), wall_ms)]
 
@@ -319,11 +319,11 @@ def with_defaults(
     defaults["min_in_sync_replicas"] = in_sync
     complete = replace(settings, **defaults)
     TOPIC_SETTINGS.check(complete)
-    _check_cleanup(complete)
+    _check_cleanup_settings(complete)
     return complete
 
 
-def _check_cleanup(settings: TopicSettings) -> None:
+def _check_cleanup_settings(settings: TopicSettings) -> None:
     """Raise InvalidArgument for settings that contradict each other."""
     if settings.tiered and settings.compacts:
         raise InvalidArgument("a topic cannot be tiered if its cleanup_policy includes compaction", field="tiered")
@@ -357,12 +357,12 @@ def _check_tiering_change(topic: TopicRecord, settings: TopicSettings) -> None:
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:
     """Delete a topic and its records. Raises UnknownTopic, or InvalidArgument if the name is reserved."""
-    return [TopicDeleted(alterable_topic(image, name).topic_id)]
+    return [TopicDeleted(require_alterable_topic(image, name).topic_id)]
 
 
-def alterable_topic(image: MetadataImage, name: str) -> TopicRecord:
+def require_alterable_topic(image: MetadataImage, name: str) -> TopicRecord:
     """Find a topic that users may alter. Raises InvalidArgument (the name is reserved) or UnknownTopic."""
-    if is_own(name):
+    if is_internal_topic_name(name):
         raise InvalidArgument(f"{name[:50]} is reserved for raftmq's internal use", field="name")
     topic = image.topics.get(name)
     if topic is None:
@@ -370,7 +370,7 @@ def alterable_topic(image: MetadataImage, name: str) -> TopicRecord:
     return topic
 
 
-def _check_total(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
+def _check_cluster_partition_limit(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
     """Raise PreconditionFailed if the cluster would have too many partitions. They are limited because every replica
     takes memory and heartbeats on its node, even when it is not used.
     """

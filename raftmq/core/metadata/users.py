@@ -18,7 +18,7 @@ from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.core.records.batch import TIMESTAMP_MAX_MS
-from raftmq.core.records.header_signatures import Seals
+from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class ClusterSecretSet:
 
 
 @frozen
-class SealsRequired:
+class HeaderSignaturesRequired:
     """An event that turns on header signature checks. From then on, the headers that name a new record's sender or a
     dead letter's origin are trusted only if a node has signed them with an HMAC.
 
@@ -107,12 +107,12 @@ class AccessKeyMade:
 
 
 @frozen
-class AccessKeyWithdrawn:
+class AccessKeyRevoked:
     key_id: str
 
 
-KeyEvent = AccessKeyMade | AccessKeyWithdrawn
-UserEvent = UserSet | UserDeleted | ClusterSecretSet | SealsRequired | SessionEnded | KeyEvent
+KeyEvent = AccessKeyMade | AccessKeyRevoked
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | HeaderSignaturesRequired | SessionEnded | KeyEvent
 
 
 @frozen
@@ -132,14 +132,14 @@ class Users:
     """The time from which records need seals, or 0 if they do not."""
 
     @property
-    def seals(self) -> Seals:
-        return Seals(self.secret, self.seals_since_ms)
+    def seals(self) -> HeaderSigner:
+        return HeaderSigner(self.secret, self.seals_since_ms)
 
     def names(self) -> list[str]:
         """Return the sorted names of all users with a password or an access key."""
         return sorted({*self.by_name, *(key.user for key in self.keys.values())})
 
-    def keys_of(self, name: str) -> list[str]:
+    def access_key_ids(self, name: str) -> list[str]:
         """Return the sorted ids of a user's access keys."""
         return sorted(key.key_id for key in self.keys.values() if key.user == name)
 
@@ -156,7 +156,7 @@ class Users:
             else None
         )
 
-    def has_ended(self, name: str, expires_s: int) -> bool:
+    def has_session_ended(self, name: str, expires_s: int) -> bool:
         """Return whether the user has logged out of the login session that is identified by this expiry time."""
         ended = self.ended.get(name, ())
         return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
@@ -185,14 +185,16 @@ def replay_user(users: Users, event: UserEvent) -> Users:
             newest = max(users.newest_version, event.version)
             return replace(users, by_name=with_changes(users.by_name, {event.name: event}), newest_version=newest)
         case UserDeleted(name):
-            return replace(users, by_name=without(users.by_name, [name]), keys=without(users.keys, users.keys_of(name)))
+            return replace(
+                users, by_name=without(users.by_name, [name]), keys=without(users.keys, users.access_key_ids(name))
+            )
         case AccessKeyMade():
             return replace(users, keys=with_changes(users.keys, {event.key_id: event}))
-        case AccessKeyWithdrawn(key_id):
+        case AccessKeyRevoked(key_id):
             return replace(users, keys=without(users.keys, [key_id]))
         case ClusterSecretSet(secret):
             return replace(users, secret=users.secret or secret)
-        case SealsRequired(since_ms):
+        case HeaderSignaturesRequired(since_ms):
             return replace(users, seals_since_ms=users.seals_since_ms or since_ms)
         case SessionEnded(name, expires_s, now_s):
             ended = {**users.ended, name: tuple(sorted({*users.ended.get(name, ()), expires_s}))[-ENDED_MAX:]}
@@ -210,7 +212,7 @@ def set_user(
     PreconditionFailed if there are `USERS_MAX` users.
     """
     check_name(name, "name")
-    _check(verifiers)
+    _check_verifier_set(verifiers)
     existing_user = image.users.by_name.get(name)
     if existing_user is not None and existing_user.verifiers == verifiers:
         return []  # salts are random, so this is a retry of the same request
@@ -234,7 +236,7 @@ def alter_verifiers(
     named = [*(verifier.mechanism for verifier in verifiers), *deleted]
     if not named or len(set(named)) < len(named) or not MECHANISMS.keys() >= set(named):
         raise InvalidArgument(f"must name {' or '.join(MECHANISMS)} or both, each only once", field="verifiers")
-    _check_each(verifiers)
+    _check_verifier_fields(verifiers)
     present = [verifier for mechanism in MECHANISMS if (verifier := image.users.verifier(name, mechanism))]
     if missing := set(deleted) - {verifier.mechanism for verifier in present}:
         raise NotFound(f"user {name} has no credential for {min(missing)}", field="deleted_mechanisms")
@@ -253,24 +255,24 @@ def _set_user_events(
         raise PreconditionFailed(
             f"the cluster has reached the limit of {USERS_MAX} users: delete some first", field="name"
         )
-    return [*set_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
+    return [*set_cluster_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
 
 
 def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent]:
     """Delete a user's password and access keys. Raises NotFound."""
-    if name not in image.users.by_name and not image.users.keys_of(name):
+    if name not in image.users.by_name and not image.users.access_key_ids(name):
         raise NotFound(f"there is no user {name[:128]!r}", field="name")
     return [UserDeleted(name)]
 
 
-def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
+def add_access_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     """Add an access key, whose id must be random. Raises InvalidArgument, or PreconditionFailed if there are too
     many.
     """
     check_name(key.user, "user")
     if key.key_id in image.users.keys:
         return []  # ids are random, so this is a retry of the same request
-    if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
+    if len(image.users.access_key_ids(key.user)) >= KEYS_OF_USER_MAX:
         raise PreconditionFailed(
             f"{key.user} has reached the limit of {KEYS_OF_USER_MAX} access keys: revoke one first", field="user"
         )
@@ -281,9 +283,9 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
     return [key]
 
 
-def copy_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
-    """Add an access key of another cluster. Raises the errors of ``make_key``, and AlreadyExists if another key has its
-    id.
+def import_access_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
+    """Add an access key of another cluster. Raises the errors of ``add_access_key``, and AlreadyExists if another key
+    has its id.
     """
     check_name(key.user, "copy.user")
     if not _KEY_ID.fullmatch(key.key_id):
@@ -294,32 +296,32 @@ def copy_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
         raise InvalidArgument("must be between the years 1970 and 9999", field="copy.created_at")
     if image.users.keys.get(key.key_id, key) != key:
         raise AlreadyExists("another access key has this id", field="copy.key_id")
-    return make_key(image, key)
+    return add_access_key(image, key)
 
 
 def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
     """Revoke an access key. Raises NotFound without quoting the id, in case the caller passed the secret instead."""
     if key_id not in image.users.keys:
         raise NotFound("there is no access key with this id", field="key_id")
-    return [AccessKeyWithdrawn(key_id)]
+    return [AccessKeyRevoked(key_id)]
 
 
 def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> Sequence[UserEvent]:
     """Record a logout. `now_s` is in seconds since the Unix epoch."""
-    return [] if image.users.has_ended(name, expires_s) else [SessionEnded(name, expires_s, now_s)]
+    return [] if image.users.has_session_ended(name, expires_s) else [SessionEnded(name, expires_s, now_s)]
 
 
-def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
+def set_cluster_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
     return [] if image.users.secret else [ClusterSecretSet(secret)]
 
 
-def require_seals(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
+def require_header_signatures(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:
     """Start requiring HMAC signatures on the headers that name a new record's sender or a dead letter's origin, unless
     they are already required.
 
     `secret` becomes the cluster secret if there is none yet.
     """
-    return [] if image.users.seals_since_ms else [*set_secret(image, secret), SealsRequired(now_ms)]
+    return [] if image.users.seals_since_ms else [*set_cluster_secret(image, secret), HeaderSignaturesRequired(now_ms)]
 
 
 def is_local_name(name: str) -> bool:
@@ -337,13 +339,13 @@ def _is_imported(verifiers: Sequence[Verifier]) -> bool:
     return len(verifiers) == 1 and verifiers[0].mechanism in rabbitmq_passwords.MECHANISMS
 
 
-def _check(verifiers: Sequence[Verifier]) -> None:
+def _check_verifier_set(verifiers: Sequence[Verifier]) -> None:
     if not _is_imported(verifiers) and sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
         raise InvalidArgument(f"must have one SCRAM verifier for each of {', '.join(MECHANISMS)}", field="verifiers")
-    _check_each(verifiers)
+    _check_verifier_fields(verifiers)
 
 
-def _check_each(verifiers: Sequence[Verifier]) -> None:
+def _check_verifier_fields(verifiers: Sequence[Verifier]) -> None:
     for number, verifier in enumerate(verifiers):
         size = 64 if verifier.mechanism == "SCRAM-SHA-512" else 32
         where = f"verifiers[{number}]"

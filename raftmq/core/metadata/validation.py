@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TypeVar, cast
 
-from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument
@@ -46,7 +46,11 @@ def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:
             f"the name of {of} must have 1 to 249 characters from a-z, A-Z, 0-9, {signs}, and must not be '.' or '..'",
             field=field,
         )
-    if is_own(name) or is_own(local_name(name)) or (of != TOPIC and name.startswith("__")):
+    if (
+        is_internal_topic_name(name)
+        or is_internal_topic_name(local_name(name))
+        or (of != TOPIC and name.startswith("__"))
+    ):
         raise InvalidArgument(f"the name {name[:50]} is reserved for raftmq's internal use", field=field)
 
 

@@ -43,12 +43,12 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
         *map(ExchangeDeleted, exchanges),
         *map(TopicDeleted, topics),
         *policies,
-        *(_revoke(image.rules, vhost) if image.cluster_version >= VIRTUAL_HOST_ACLS else ()),
+        *(_delete_vhost_acl_rules(image.rules, vhost) if image.cluster_version >= VIRTUAL_HOST_ACLS else ()),
         virtual_hosts.VirtualHostDeleted(name),
     ]
 
 
-def _revoke(rules: Rules, vhost: VirtualHost) -> list[RulesSet]:
+def _delete_vhost_acl_rules(rules: Rules, vhost: VirtualHost) -> list[RulesSet]:
     """Delete the rules for the names in a virtual host.
 
     A denial stays if it restricts a permission on "*". That permission covers a later virtual host of the same name,

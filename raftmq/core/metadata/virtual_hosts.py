@@ -134,7 +134,7 @@ def require_existing(image: MetadataImage, broker_name: str) -> None:
         )
 
 
-def require_same(source: str, destination: str, field: str) -> None:
+def require_same_vhost(source: str, destination: str, field: str) -> None:
     """Raise InvalidArgument if messages would be routed into another virtual host. `destination` may be empty."""
     if destination and prefix_of(destination) != prefix_of(source):
         raise InvalidArgument(f"{destination[:100]!r} must be in the same virtual host as {source}", field=field)

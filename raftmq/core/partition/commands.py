@@ -13,16 +13,16 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.command_codec import command_from_proto, command_to_proto
 from raftmq.core.partition.queues.commands import (
-    Align,
+    AckInTransaction,
+    AlignWithMirrorSource,
+    ChangeLeaseDeadline,
     Configure,
     Drop,
     Enqueue,
     Grant,
+    MarkDeadLettersRouted,
     QueueCommand,
     QueueOp,
-    Reserve,
-    Retime,
-    Routed,
     Seek,
     Settle,
     Sweep,
@@ -63,11 +63,11 @@ record ids. Allowed from ``features.DUE_TIMES`` on.
 MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
 PAGE_VERSION = 11
-"""The version of `PageCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
+"""The version of `PageStateCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
 ALIGN_VERSION = 11
-"""Queue commands with an `Align`. Allowed from ``metadata.feature_gates.MIRRORED_QUEUES`` on."""
+"""Queue commands with an `AlignWithMirrorSource`. Allowed from ``metadata.feature_gates.MIRRORED_QUEUES`` on."""
 DEMOTE_VERSION = 12
-"""`DemoteCommand`, `ComparisonCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from
+"""`DemoteCommand`, `MirrorDivergenceCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from
 ``metadata.feature_gates.FAILBACK`` on.
 """
 TIER_VERSION = 13
@@ -98,7 +98,7 @@ class TrimCommand:
 
 
 @frozen
-class WindowCommand:
+class DeduplicationWindowCommand:
     """Sets the deduplication window for message ids, from this entry on."""
 
     window: Window
@@ -148,7 +148,7 @@ class DemoteCommand:
 
 
 @frozen
-class ComparisonCommand:
+class MirrorDivergenceCommand:
     """Stores how a mirror found the copy to differ from its source, so that later leaders know it too."""
 
     comparison: bytes
@@ -156,7 +156,7 @@ class ComparisonCommand:
 
 
 @frozen
-class PageCommand:
+class PageStateCommand:
     """Makes the partition store its state in pages from this entry on, and converts a limited part of the existing
     state. The leader repeats it for as long as ``PartitionMachine.needs_paging``.
     """
@@ -196,18 +196,18 @@ TierCommand = OffloadCommand | EvictCommand | ExpireSegmentsCommand | ResetManif
 PartitionCommand = (
     TickCommand
     | TrimCommand
-    | WindowCommand
+    | DeduplicationWindowCommand
     | CompactCommand
     | FenceMirrorCommand
     | DemoteCommand
-    | ComparisonCommand
-    | PageCommand
+    | MirrorDivergenceCommand
+    | PageStateCommand
     | TierCommand
     | QueueCommand
 )
 
 
-def version_of(command: PartitionCommand) -> int:
+def required_entry_version(command: PartitionCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     if isinstance(command, QueueCommand):
         return max(map(_version_of_op, command.ops), default=QUEUE_VERSION)
@@ -215,9 +215,9 @@ def version_of(command: PartitionCommand) -> int:
         return COMPACT_COMMAND_VERSION
     if isinstance(command, TierCommand):
         return TIER_VERSION
-    if isinstance(command, PageCommand):
+    if isinstance(command, PageStateCommand):
         return PAGE_VERSION
-    if isinstance(command, DemoteCommand | ComparisonCommand) or (
+    if isinstance(command, DemoteCommand | MirrorDivergenceCommand) or (
         isinstance(command, FenceMirrorCommand) and command.epoch
     ):
         return DEMOTE_VERSION
@@ -242,15 +242,15 @@ def _version_of_op(op: QueueOp) -> int:
             return DUE_VERSION if op.keep_bytes or op.due_by_ms else SWEEP_VERSION
         case Seek():
             return DUE_VERSION if op.forgets_ids else QUEUE_VERSION
-        case Retime():
+        case ChangeLeaseDeadline():
             return SWEEP_VERSION
-        case Routed(parked_ticks=ticks) if ticks:
+        case MarkDeadLettersRouted(parked_ticks=ticks) if ticks:
             return PARKINGS_VERSION
         case Drop():
             return DEPTHS_VERSION
-        case Reserve():
+        case AckInTransaction():
             return RESERVE_VERSION
-        case Align():
+        case AlignWithMirrorSource():
             return ALIGN_VERSION
         case _:
             return QUEUE_VERSION
@@ -271,7 +271,7 @@ def _version_of_settings(settings: QueueSettings) -> int:
 
 
 def encode(command: PartitionCommand) -> bytes:
-    """Encode `command` as an entry body of version ``version_of(command)``."""
+    """Encode `command` as an entry body of version ``required_entry_version(command)``."""
     match command:
         case QueueCommand():
             message = storage_pb2.PartitionCommand(queue=command_to_proto(command))
@@ -279,7 +279,7 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(tick=storage_pb2.TickCommand())
         case TrimCommand():
             message = storage_pb2.PartitionCommand(trim=to_fields(command))
-        case WindowCommand(window):
+        case DeduplicationWindowCommand(window):
             message = storage_pb2.PartitionCommand(window=to_fields(window))
         case CompactCommand():
             message = storage_pb2.PartitionCommand(fold=to_fields(command))
@@ -287,9 +287,9 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(fence_mirror=to_fields(command))
         case DemoteCommand():
             message = storage_pb2.PartitionCommand(demote=to_fields(command))
-        case ComparisonCommand():
+        case MirrorDivergenceCommand():
             message = storage_pb2.PartitionCommand(comparison=to_fields(command))
-        case PageCommand():
+        case PageStateCommand():
             message = storage_pb2.PartitionCommand(page=storage_pb2.PageCommand())
         case OffloadCommand():
             message = storage_pb2.PartitionCommand(offload=to_fields(command))
@@ -316,7 +316,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
         command = _read(message)
     except ValueError as error:
         raise PoisonEntry(str(error)) from None
-    if version != version_of(command):
+    if version != required_entry_version(command):
         raise PoisonEntry(f"a {type(command).__name__} that is wrongly marked as command version {version}")
     return command
 
@@ -333,7 +333,7 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
         case "window":
             if not (message.window.count and message.window.age_ms):
                 raise ValueError("a deduplication window whose maximum number of ids or maximum age is 0")
-            return WindowCommand(from_message(Window, message.window))
+            return DeduplicationWindowCommand(from_message(Window, message.window))
         case "fold":
             return checked_compact_command(from_message(CompactCommand, message.fold))
         case "fence_mirror":
@@ -341,9 +341,9 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
         case "demote":
             return DemoteCommand(message.demote.epoch)
         case "comparison":
-            return ComparisonCommand(message.comparison.comparison)
+            return MirrorDivergenceCommand(message.comparison.comparison)
         case "page":
-            return PageCommand()
+            return PageStateCommand()
         case "offload":
             return OffloadCommand(
                 from_message(RemoteSegment, message.offload.segment).validate(), message.offload.cluster_id

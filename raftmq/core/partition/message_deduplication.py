@@ -9,8 +9,8 @@ bounded by count and by age::
     by age         `-- of the last `age_ms` --'     both must hold: here c to g are remembered
 
 Age is measured in *log ticks*, the milliseconds during which the partition had a leader, so a time without a leader
-cannot make a retry too late. The window itself is set through the log (``commands.WindowCommand``), so all replicas
-agree on it at every entry.
+cannot make a retry too late. The window itself is set through the log (``commands.DeduplicationWindowCommand``), so all
+replicas agree on it at every entry.
 
 As with producer sequences, the leader decides when it proposes a batch, using the applied table and its own uncommitted
 batches. Every replica asserts the same decision when it applies the batch.
@@ -38,7 +38,7 @@ from itertools import chain, takewhile
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.core.partition.message_id_pages import PAGE_IDS, IdPages
-from raftmq.core.partition.named_batch import NamedBatch
+from raftmq.core.partition.named_batch import DeduplicationEntry
 from raftmq.core.partition.producer_state import (
     APPEND,
     Decision,
@@ -70,10 +70,10 @@ class _MessageIds(ABC):
     """The ids in a deduplication window, as a replica or as the leader sees them."""
 
     @abstractmethod
-    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+    def original(self, message_id: str, log_tick: int) -> DeduplicationEntry | None:
         """Return the first batch with this message id, or None if the window has none at the time `log_tick`."""
 
-    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+    def find(self, batch: SentBatch, log_tick: int) -> DeduplicationEntry | None:
         """Return the earlier batch that `batch` is a retry of, or None if its message id is new. `log_tick` is that of
         the entry that carries the batch.
 
@@ -108,29 +108,29 @@ class MessageIdTable(_MessageIds):
         self.floor = floor
         """The ids in pages before this number have left an earlier window, and stay forgotten."""
         self.pages = IdPages()
-        self._order: deque[NamedBatch] = deque()
+        self._unpaged_batches: deque[DeduplicationEntry] = deque()
         """The batches that follow the pages, in order of number, and so of log tick. A dict would be slow here, because
         it finds its first item only after skipping all deleted ones.
         """
-        self._batches: dict[str, NamedBatch] = {}
+        self._batches: dict[str, DeduplicationEntry] = {}
 
     def __len__(self) -> int:
         """Return the number of ids in memory, which may include up to a page of forgotten ones."""
         return len(self._batches) + len(self.pages)
 
-    def __iter__(self) -> Iterator[NamedBatch]:
+    def __iter__(self) -> Iterator[DeduplicationEntry]:
         """Iterate over the remembered batches that are not in a page, oldest first."""
-        return iter(self._order)
+        return iter(self._unpaged_batches)
 
     @property
     def memory_bytes(self) -> int:
-        return self.pages.memory_bytes + len(self._order) * _UNPAGED_ID_BYTES
+        return self.pages.memory_bytes + len(self._unpaged_batches) * _UNPAGED_ID_BYTES
 
     @property
     def can_fill_page(self) -> bool:
-        return bool(self._order) and self._order[0].number // PAGE_IDS < self.total // PAGE_IDS
+        return bool(self._unpaged_batches) and self._unpaged_batches[0].number // PAGE_IDS < self.total // PAGE_IDS
 
-    def get(self, message_id: str) -> NamedBatch | None:
+    def get(self, message_id: str) -> DeduplicationEntry | None:
         """Return the newest deduplication entry for this message id. The caller must check whether it is still in the
         deduplication window.
         """
@@ -140,86 +140,91 @@ class MessageIdTable(_MessageIds):
             and (page_entry := self.pages.find(message_id)) is not None
             and page_entry[0] >= self.floor
         ):
-            return NamedBatch(page_entry[0], message_id, *page_entry[1])
+            return DeduplicationEntry(page_entry[0], message_id, *page_entry[1])
         return cached_batch
 
-    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+    def original(self, message_id: str, log_tick: int) -> DeduplicationEntry | None:
         batch = self.get(message_id)
         return (
             batch if batch is not None and self._is_in_window(batch, log_tick) and not self.is_purged(batch) else None
         )
 
-    def is_purged(self, batch: NamedBatch) -> bool:
+    def is_purged(self, batch: DeduplicationEntry) -> bool:
         """Return whether this deduplication entry is for a single message that a queue purge removed, so that its
         message id may be used again.
         """
         return batch.base_offset < self.purged_below and (batch.count, batch.crc) == (1, 0)
 
-    def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+    def remember(self, batch: SentBatch, placement: LogPosition) -> DeduplicationEntry:
         """Remember the id of a new batch that was appended."""
-        return self._add(NamedBatch.of(self.total, batch, placement))
+        return self._add(DeduplicationEntry.of(self.total, batch, placement))
 
-    def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+    def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[DeduplicationEntry]:
         """Remember the ids of new records that were appended."""
-        return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
+        return [self._add(named) for named in DeduplicationEntry.of_records(self.total, ids, placement)]
 
-    def _add(self, named: NamedBatch) -> NamedBatch:
+    def _add(self, named: DeduplicationEntry) -> DeduplicationEntry:
         replaced = self._batches.get(named.message_id)
         assert replaced is None or self.is_purged(replaced), "what no longer counts is forgotten first"
         self._batches[named.message_id] = named
-        self._order.append(named)
+        self._unpaged_batches.append(named)
         self.total += 1
         return named
 
-    def load(self, named: NamedBatch) -> None:
+    def load(self, named: DeduplicationEntry) -> None:
         """Add the next stored id that is not in a page."""
         self._batches[named.message_id] = named
-        self._order.append(named)
+        self._unpaged_batches.append(named)
 
-    def forget(self, log_tick: int) -> list[NamedBatch]:
+    def forget(self, log_tick: int) -> list[DeduplicationEntry]:
         """Remove the entries that have left the deduplication window by the time `log_tick`, and return those that were
         not in a page.
         """
         if self.pages.end:
             self.pages.forget(max(self.floor, self.total - self.window.count), log_tick - self.window.age_ms)
-        gone: list[NamedBatch] = []
-        while self._order and not self._is_in_window(self._order[0], log_tick):
-            gone.append(self._pop())
+        gone: list[DeduplicationEntry] = []
+        while self._unpaged_batches and not self._is_in_window(self._unpaged_batches[0], log_tick):
+            gone.append(self._pop_oldest())
         return gone
 
     def has_expired(self, log_tick: int) -> bool:
         """Return whether `forget` would free memory at the time `log_tick`."""
         if self.pages:
-            return self.pages.first_after(log_tick - self.window.age_ms) // PAGE_IDS > self.pages.first // PAGE_IDS
-        return bool(self._order) and not self._is_in_window(self._order[0], log_tick)
+            return (
+                self.pages.first_number_after_tick(log_tick - self.window.age_ms) // PAGE_IDS
+                > self.pages.first // PAGE_IDS
+            )
+        return bool(self._unpaged_batches) and not self._is_in_window(self._unpaged_batches[0], log_tick)
 
     def set_window(self, window: Window, log_tick: int) -> None:
         """Change the window, after a call of `forget` with the same time."""
         if self.pages:
             self.floor = max(
-                self.floor, self.total - self.window.count, self.pages.first_after(log_tick - self.window.age_ms)
+                self.floor,
+                self.total - self.window.count,
+                self.pages.first_number_after_tick(log_tick - self.window.age_ms),
             )
         self.window = window
 
-    def fill_pages(self, most: int) -> list[NamedBatch]:
+    def fill_pages(self, most: int) -> list[DeduplicationEntry]:
         """Move the oldest ids into at most `most` new pages, and return them."""
-        moved: list[NamedBatch] = []
+        moved: list[DeduplicationEntry] = []
         for _ in range(most):
             if not self.can_fill_page:
                 break
-            first = self._order[0].number
-            page = [self._pop() for _ in range(PAGE_IDS - first % PAGE_IDS)]
+            first = self._unpaged_batches[0].number
+            page = [self._pop_oldest() for _ in range(PAGE_IDS - first % PAGE_IDS)]
             self.pages.append(page)
             moved += page
         return moved
 
-    def _pop(self) -> NamedBatch:
-        batch = self._order.popleft()
+    def _pop_oldest(self) -> DeduplicationEntry:
+        batch = self._unpaged_batches.popleft()
         if self._batches[batch.message_id] is batch:  # otherwise the id was purged, and is in use again
             del self._batches[batch.message_id]
         return batch
 
-    def _is_in_window(self, batch: NamedBatch, log_tick: int) -> bool:
+    def _is_in_window(self, batch: DeduplicationEntry, log_tick: int) -> bool:
         window = self.window
         return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
 
@@ -234,39 +239,39 @@ class MessageIdOverlay(_MessageIds):
 
     def __init__(self, table: MessageIdTable) -> None:
         self._table = table
-        self._batches: dict[str, NamedBatch] = {}
-        self._noted: deque[tuple[LogIndex, NamedBatch | Window]] = deque()
-        self._window: Window | None = None
+        self._batches: dict[str, DeduplicationEntry] = {}
+        self._pending_proposals: deque[tuple[LogIndex, DeduplicationEntry | Window]] = deque()
+        self._proposed_window: Window | None = None
         """The most recently proposed window."""
         self._next_number = 0
         """The number that follows the most recently proposed id."""
-        self._floor = 0
+        self._expired_below_number = 0
         """Ids with a lower number expired under an earlier window, and stay forgotten."""
 
     def __len__(self) -> int:
         """Return the number of batches and deduplication window changes that are proposed but not yet applied."""
-        return len(self._noted)
+        return len(self._pending_proposals)
 
     @property
     def window(self) -> Window:
         """The deduplication window that will be in force once all proposed entries are applied."""
-        return self._table.window if self._window is None else self._window
+        return self._table.window if self._proposed_window is None else self._proposed_window
 
-    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+    def original(self, message_id: str, log_tick: int) -> DeduplicationEntry | None:
         batch = self._batches.get(message_id) or self._table.get(message_id)
         is_known = batch is not None and self._is_in_window(batch, log_tick) and not self._table.is_purged(batch)
         return batch if is_known else None
 
-    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+    def note_proposed_batch(self, batch: SentBatch, placement: LogPosition) -> None:
         """Remember the message id of a newly proposed batch and its log position, so that a retry is recognized."""
-        self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
+        self._note_proposed_ids([DeduplicationEntry.of(self._total, batch, placement)], placement.index)
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
         """Remember the per-record ids of a newly proposed batch and its log position, so that a retry is recognized."""
-        self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
+        self._note_proposed_ids(DeduplicationEntry.of_records(self._total, ids, placement), placement.index)
 
-    def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
-        self._note(index, *named)
+    def _note_proposed_ids(self, named: Sequence[DeduplicationEntry], index: LogIndex) -> None:
+        self._add_pending_proposals(index, *named)
         self._batches.update((batch.message_id, batch) for batch in named)
         self._next_number = named[-1].number + 1
 
@@ -274,36 +279,40 @@ class MessageIdOverlay(_MessageIds):
         """Record a proposed deduplication window. Widening the window does not bring back ids that have expired."""
         table = self._table
         before = self.window
-        self._floor = max(self._floor, self._total - before.count, table.pages.first_after(log_tick - before.age_ms))
+        self._expired_below_number = max(
+            self._expired_below_number,
+            self._total - before.count,
+            table.pages.first_number_after_tick(log_tick - before.age_ms),
+        )
         unpaged = takewhile(lambda batch: not self._is_in_window(batch, log_tick), table)
         for batch in chain(unpaged, self._batches.values()):
             if not self._is_in_window(batch, log_tick):
-                self._floor = max(self._floor, batch.number + 1)
-        self._window = window
-        self._note(index, window)
+                self._expired_below_number = max(self._expired_below_number, batch.number + 1)
+        self._proposed_window = window
+        self._add_pending_proposals(index, window)
 
     def on_applied(self, index: LogIndex) -> None:
         """Drop the pending proposals up to log index `index`, because the message id table now includes them."""
-        while self._noted and self._noted[0][0] <= index:
-            _, noted = self._noted.popleft()
-            if isinstance(noted, NamedBatch) and self._batches.get(noted.message_id) is noted:
+        while self._pending_proposals and self._pending_proposals[0][0] <= index:
+            _, noted = self._pending_proposals.popleft()
+            if isinstance(noted, DeduplicationEntry) and self._batches.get(noted.message_id) is noted:
                 del self._batches[noted.message_id]
 
     @property
     def _total(self) -> int:
         return max(self._table.total, self._next_number)
 
-    def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
-        assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
-        self._noted.extend((index, batch) for batch in noted)
+    def _add_pending_proposals(self, index: LogIndex, *noted: DeduplicationEntry | Window) -> None:
+        assert not self._pending_proposals or self._pending_proposals[-1][0] < index, "entries are noted in log order"
+        self._pending_proposals.extend((index, batch) for batch in noted)
 
-    def _is_in_window(self, batch: NamedBatch, log_tick: int) -> bool:
+    def _is_in_window(self, batch: DeduplicationEntry, log_tick: int) -> bool:
         window = self.window
-        first = max(self._floor, self._total - window.count)
+        first = max(self._expired_below_number, self._total - window.count)
         return batch.number >= first and log_tick - batch.log_tick < window.age_ms
 
 
-class Overlay:
+class DeduplicationOverlay:
     """A leader's deduplication state for producers and message ids, including entries that are not applied yet.
 
     It has the same contract as ``ProducerOverlay``.
@@ -330,12 +339,14 @@ class Overlay:
                 return APPEND
         return self._producers.decide(batch, log_tick)
 
-    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+    def note_proposed_batch(self, batch: SentBatch, placement: LogPosition) -> None:
         if batch.message_id:
-            self._message_ids.note(batch, placement)
-        self._producers.note(batch, placement)
+            self._message_ids.note_proposed_batch(batch, placement)
+        self._producers.note_proposed_batch(batch, placement)
 
-    def originals(self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()) -> list[NamedBatch | None]:
+    def find_original_records(
+        self, ids: Sequence[str], log_tick: int, former_ids: Sequence[str] = ()
+    ) -> list[DeduplicationEntry | None]:
         """Return, for each record's deduplication id, the earlier record with that id in the deduplication window at
         the time `log_tick`, or None if the id is new.
 
@@ -354,14 +365,16 @@ class Overlay:
         """Return a producer's state as it will be once all proposed entries are applied, or None if it is unknown."""
         return self._producers.get(producer_id, log_tick)
 
-    def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+    def note_transaction_join(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed entry `index` opens a producer's transaction by acknowledging queue
         messages in it.
         """
-        self._producers.note_joined(producer_id, epoch, index, log_tick)
+        self._producers.note_transaction_join(producer_id, epoch, index, log_tick)
 
-    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
-        self._producers.note_end(producer_id, epoch, index, log_tick, number)
+    def note_transaction_end(
+        self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0
+    ) -> None:
+        self._producers.note_transaction_end(producer_id, epoch, index, log_tick, number)
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         self._message_ids.note_window(window, index, log_tick)

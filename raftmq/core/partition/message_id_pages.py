@@ -19,7 +19,7 @@ from operator import and_, attrgetter, delitem, sub
 from typing import NamedTuple
 
 from raftmq.common.ids import LogIndex, Offset, Term, WallMs
-from raftmq.core.partition.named_batch import NamedBatch
+from raftmq.core.partition.named_batch import DeduplicationEntry
 from raftmq.core.records.state_machine import KeyRange, StateKind
 from raftmq.internal.v1 import storage_pb2
 
@@ -40,7 +40,7 @@ _BUCKET_BYTES = 80
 
 
 Placed = tuple[int, int, Offset, LogIndex, Term, WallMs, int]
-"""The fields of ``NamedBatch`` that follow its id."""
+"""The fields of ``DeduplicationEntry`` that follow its id."""
 _columns = attrgetter("message_id", "count", "crc", "base_offset", "log_index", "term", "wall_ms", "log_tick")
 
 
@@ -53,7 +53,7 @@ def _digest(message_id: str) -> bytes:
     return blake2b(message_id.encode(), digest_size=_DIGEST).digest()
 
 
-class _Index:
+class _DigestIndex:
     """Maps a digest to the pages that may have it.
 
     The first two bytes of a digest select a bucket, which is a run of slots in the order of their pages. A slot has the
@@ -105,10 +105,10 @@ class IdPages:
     def __init__(self) -> None:
         self.first = self.end = 0
         self._pages: list[_Page] = []
-        self._index: _Index | None = None
-        self._stale: deque[_Page] = deque()
+        self._index: _DigestIndex | None = None
+        self._dropped_indexed_pages: deque[_Page] = deque()
         """The dropped pages that are still in the index, oldest first."""
-        self._stored = range(0)
+        self._stored_page_numbers = range(0)
         """The pages that have a row."""
 
     def __len__(self) -> int:
@@ -120,10 +120,10 @@ class IdPages:
         if self._index is None:
             return 0
         page_bytes = len(self._pages[-1].row) + _PAGE_OVERHEAD_BYTES + PAGE_IDS * (_SLOT + 1)
-        return (len(self._pages) + len(self._stale)) * page_bytes + len(self._index) * _BUCKET_BYTES
+        return (len(self._pages) + len(self._dropped_indexed_pages)) * page_bytes + len(self._index) * _BUCKET_BYTES
 
     @property
-    def _numbers(self) -> range:
+    def _page_numbers(self) -> range:
         return range(self.first // PAGE_IDS, self.end // PAGE_IDS) if self._pages else range(0)
 
     def find(self, message_id: str) -> tuple[int, Placed] | None:
@@ -143,15 +143,15 @@ class IdPages:
                 return row.first_number + at // _DIGEST, _placement_at(row, at // _DIGEST)
         return None
 
-    def first_after(self, log_tick: int) -> int:
+    def first_number_after_tick(self, log_tick: int) -> int:
         """Return the number of the first id that was remembered after `log_tick`, or `end` if there is none."""
-        at = self._pages_until(log_tick)
+        at = self._count_pages_until_tick(log_tick)
         if at == len(self._pages):
             return self.end
         row = self._parse_page(at)
         return row.first_number + bisect_left(row.log_ticks, log_tick + 1 - row.first.log_tick)
 
-    def append(self, batches: Sequence[NamedBatch]) -> None:
+    def append(self, batches: Sequence[DeduplicationEntry]) -> None:
         """Add consecutive ids, which must reach to the end of a page."""
         ids, counts, crcs, offsets, indexes, terms, walls, ticks = zip(*map(_columns, batches), strict=True)
         row = storage_pb2.MessageIdPageRow(
@@ -162,11 +162,11 @@ class IdPages:
             digests=b"".join(map(_digest, ids)),
             counts=counts,
             crcs=crcs,
-            base_offsets=_deltas(offsets),
-            log_indexes=_deltas(indexes),
-            terms=_deltas(terms),
-            wall_ms=_deltas(walls),
-            log_ticks=_deltas(ticks),
+            base_offsets=_deltas_from_first(offsets),
+            log_indexes=_deltas_from_first(indexes),
+            terms=_deltas_from_first(terms),
+            wall_ms=_deltas_from_first(walls),
+            log_ticks=_deltas_from_first(ticks),
         )
         self._add(row, row.SerializeToString())
 
@@ -175,37 +175,37 @@ class IdPages:
         pages = self._pages
         first_page = self.first // PAGE_IDS
         if pages and (below // PAGE_IDS > first_page or pages[0].last_tick <= log_tick):
-            count = max(below // PAGE_IDS - first_page, self._pages_until(log_tick))
-            self._stale += pages[:count]
+            count = max(below // PAGE_IDS - first_page, self._count_pages_until_tick(log_tick))
+            self._dropped_indexed_pages += pages[:count]
             del pages[:count]
             self.first = (first_page + count) * PAGE_IDS
         if not pages:
             self.first = self.end = 0
             self._index = None
-            self._stale.clear()
-        elif self._stale and self._index is not None:
-            for _ in range(min(len(self._stale), _STALE_PAGES_AT_ONCE)):
-                self._index.remove_oldest(_digests_of(self._stale.popleft()))
+            self._dropped_indexed_pages.clear()
+        elif self._dropped_indexed_pages and self._index is not None:
+            for _ in range(min(len(self._dropped_indexed_pages), _STALE_PAGES_AT_ONCE)):
+                self._index.remove_oldest(_digests_of(self._dropped_indexed_pages.popleft()))
 
     def take_ranges(self) -> list[KeyRange]:
         """Return the keys of dropped pages as one range if there are many. `take_rows` then leaves them out."""
         gone = self._removed_page_numbers()
         if len(gone) < _RANGE_PAGES_MIN:
             return []
-        self._stored = range(gone.stop, self._stored.stop)
+        self._stored_page_numbers = range(gone.stop, self._stored_page_numbers.stop)
         return [KeyRange(StateKind.MESSAGE_ID_PAGE, _KEY.pack(gone.start), _KEY.pack(gone.stop))]
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         """Return the rows of the pages that were dropped or added since the last call."""
-        if not (self._pages or self._stored):
+        if not (self._pages or self._stored_page_numbers):
             return []
         gone = [(StateKind.MESSAGE_ID_PAGE, _KEY.pack(number), None) for number in self._removed_page_numbers()]
-        new = self.rows(self._stored.stop)
-        self._stored = self._numbers
+        new = self.rows(self._stored_page_numbers.stop)
+        self._stored_page_numbers = self._page_numbers
         return [*gone, *new]
 
     def rows(self, first_page: int = 0) -> list[tuple[StateKind, bytes, bytes]]:
-        numbers = self._numbers
+        numbers = self._page_numbers
         return [
             (StateKind.MESSAGE_ID_PAGE, _KEY.pack(number), self._pages[number - numbers.start].row)
             for number in range(max(first_page, numbers.start), numbers.stop)
@@ -216,7 +216,7 @@ class IdPages:
         row = storage_pb2.MessageIdPageRow.FromString(value)
         assert _KEY.unpack(key)[0] == row.first_number // PAGE_IDS, "a page of message ids has another page's key"
         self._add(row, value)
-        self._stored = self._numbers
+        self._stored_page_numbers = self._page_numbers
 
     def _add(self, row: storage_pb2.MessageIdPageRow, value: bytes) -> None:
         first = row.first_number
@@ -225,23 +225,23 @@ class IdPages:
         columns = (row.counts, row.crcs, row.base_offsets, row.log_indexes, row.terms, row.wall_ms, row.log_ticks)
         assert {len(digests) / _DIGEST, *map(len, columns)} == {count}, "a page of message ids is incomplete"
         if self._index is None:
-            self._index = _Index(_FEW_BUCKETS)
+            self._index = _DigestIndex(_FEW_BUCKETS)
             self.first = self.end = first
         assert first == self.end, f"the message ids from {self.end} to {first} are missing"
         if len(self._pages) == _FEW_PAGES and len(self._index) == _FEW_BUCKETS:
-            self._index = _Index(_MANY_BUCKETS)
-            self._stale.clear()
-            for number, page in zip(self._numbers, self._pages, strict=True):
+            self._index = _DigestIndex(_MANY_BUCKETS)
+            self._dropped_indexed_pages.clear()
+            for number, page in zip(self._page_numbers, self._pages, strict=True):
                 self._index.add(number, _digests_of(page))
         self._index.add(first // PAGE_IDS, digests)
         self._pages.append(_Page(value, row.first.log_tick + row.log_ticks[-1]))
         self.end += count
 
     def _removed_page_numbers(self) -> range:
-        stored = self._stored
-        return range(stored.start, min(stored.stop, self._numbers.start)) if self._pages else stored
+        stored = self._stored_page_numbers
+        return range(stored.start, min(stored.stop, self._page_numbers.start)) if self._pages else stored
 
-    def _pages_until(self, log_tick: int) -> int:
+    def _count_pages_until_tick(self, log_tick: int) -> int:
         """Return the number of pages whose ids were all remembered by `log_tick`."""
         return bisect_left(self._pages, log_tick + 1, key=lambda page: page.last_tick)
 
@@ -253,7 +253,7 @@ def _digests_of(page: _Page) -> bytes:
     return storage_pb2.MessageIdPageRow.FromString(page.row).digests
 
 
-def _deltas(values: Sequence[int]) -> Iterator[int]:
+def _deltas_from_first(values: Sequence[int]) -> Iterator[int]:
     return map(sub, values, repeat(values[0]))
 
 

@@ -55,7 +55,7 @@ class MirrorState:
             return self
         return MirrorState(end_offset, end_offset, epoch=epoch, is_demoted=True)
 
-    def accepts(self, base_offset: Offset) -> bool:
+    def may_append_at(self, base_offset: Offset) -> bool:
         """Return whether a batch mirrored from another cluster may be appended at `base_offset`. Mirroring must not
         have been stopped, and the batch must continue where the mirror left off.
         """

@@ -12,7 +12,7 @@ from raftmq.internal.v1 import storage_pb2
 
 
 @frozen
-class NamedBatch:
+class DeduplicationEntry:
     """The deduplication entry for a batch with a message id: its record count, checksum and position in the log."""
 
     number: int
@@ -27,7 +27,7 @@ class NamedBatch:
     log_tick: int
 
     @classmethod
-    def of(cls, number: int, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+    def of(cls, number: int, batch: SentBatch, placement: LogPosition) -> DeduplicationEntry:
         return cls(
             number,
             batch.message_id,
@@ -41,7 +41,7 @@ class NamedBatch:
         )
 
     @classmethod
-    def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+    def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[DeduplicationEntry]:
         """Create a deduplication entry for each per-record id of a batch, with sequence numbers starting at
         `number`.
         """
@@ -63,6 +63,6 @@ class NamedBatch:
         ).SerializeToString()
 
     @classmethod
-    def decode(cls, number: int, row: bytes) -> NamedBatch:
+    def decode(cls, number: int, row: bytes) -> DeduplicationEntry:
         message = storage_pb2.MessageIdRow.FromString(row)
         return from_message(cls, message, number=number, crc=message.crc32c)

@@ -10,9 +10,9 @@ of the last one. A batch in the window is a duplicate, and the response gives th
 Everything here is a pure function of a producer's state, a batch and a log tick. The leader decides when it proposes
 (with the tick that the entry will carry), and every replica asserts the same decision when it applies.
 
-Kafka batches differ in two ways from cluster version 13 on (`Sequencing`): their sequences wrap around, and a producer
-that was forgotten may resume where it left off. The leader chooses the rules for each batch, and replicas assert the
-most permissive ones. These accept everything that the strict rules do, so older logs replay unchanged.
+Kafka batches differ in two ways from cluster version 13 on (`SequenceCheckMode`): their sequences wrap around, and a
+producer that was forgotten may resume where it left off. The leader chooses the rules for each batch, and replicas
+assert the most permissive ones. These accept everything that the strict rules do, so older logs replay unchanged.
 
 A producer may have an open transaction (see ``transactions``). Its epoch then identifies that transaction, so a late
 batch cannot join a later one.
@@ -31,7 +31,7 @@ from typing import Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
-from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.batch import SequenceCheckMode
 from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, OutOfOrderSequence, UnknownProducer
 from raftmq.internal.v1 import storage_pb2
@@ -78,7 +78,7 @@ class SentBatch(Protocol):
     @property
     def crc(self) -> int: ...
     @property
-    def sequencing(self) -> Sequencing: ...
+    def sequencing(self) -> SequenceCheckMode: ...
     @property
     def transaction(self) -> ProducerId:
         """The id of the producer whose transaction includes the batch, or 0 if the batch is not transactional. It can
@@ -194,12 +194,13 @@ class ProducerState:
 
 
 @frozen
-class Append:
+class AppendDecision:
     """The deduplication decision that a batch is new and has the expected sequence number, so it is appended."""
 
 
-class Original(Protocol):
-    """Where the first copy of a retried batch is in the log. ``BatchMetadata`` and ``NamedBatch`` implement this."""
+class OriginalBatch(Protocol):
+    """Where the first copy of a retried batch is in the log. ``BatchMetadata`` and ``DeduplicationEntry`` implement
+    this."""
 
     @property
     def base_offset(self) -> Offset: ...
@@ -219,12 +220,12 @@ class Duplicate:
     batch in the window. In both cases, a replica that has the entry of ``original`` has the batch.
     """
 
-    original: Original
+    original: OriginalBatch
     is_forgotten: bool = False
 
 
-Decision = Append | Duplicate
-APPEND = Append()
+Decision = AppendDecision | Duplicate
+APPEND = AppendDecision()
 
 
 def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
@@ -242,7 +243,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     if batch.producer_id == 0:
         return APPEND
     if state is None:
-        if batch.first_sequence != 0 and batch.sequencing is not Sequencing.RESUMING:
+        if batch.first_sequence != 0 and batch.sequencing is not SequenceCheckMode.RESUMING:
             raise UnknownProducer(
                 f"this partition has no state for producer {batch.producer_id}, so it expected sequence 0 but got "
                 f"{batch.first_sequence}"
@@ -251,7 +252,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
     expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
     if batch.first_sequence == expected:
         return APPEND
-    if batch.sequencing is Sequencing.STRICT:
+    if batch.sequencing is SequenceCheckMode.STRICT:
         is_repeated = batch.first_sequence < expected
     elif batch.first_sequence == expected % SEQUENCES:
         return APPEND
@@ -313,7 +314,9 @@ def _state_in_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[Batc
     return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
 
 
-def state_after_join(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
+def state_after_transaction_join(
+    state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int
+) -> ProducerState:
     """Return the producer's state after it acknowledges queue messages in a transaction, which opens the transaction.
 
     Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
@@ -330,7 +333,9 @@ def state_after_join(state: ProducerState | None, producer_id: ProducerId, epoch
     return ProducerState(epoch, log_tick, state.batches, state.transaction or OpenTransaction(None), state.last_end)
 
 
-def state_after_end(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
+def state_after_transaction_end(
+    state: ProducerState | None, epoch: int, log_tick: int, number: int = 0
+) -> ProducerState:
     """Return the producer's state after its transaction commits or aborts. `epoch` is its epoch from then on."""
     batches, last_end = _state_in_epoch(state, epoch)
     return ProducerState(epoch, log_tick, batches, None, number or last_end)
@@ -414,9 +419,9 @@ class ProducerTable:
         self._packed: dict[ProducerId, bytes] = {}
         self._states = dict(sorted(rows, key=lambda row: (row[1].log_tick, row[0])))
         self._packed_bytes = 0
-        self._loaded: list[tuple[int, ProducerId, bytes | ProducerState]] = []
+        self._loading_heap: list[tuple[int, ProducerId, bytes | ProducerState]] = []
         """A heap of the producers that are being loaded, by log tick."""
-        self._listed: list[ProducerId] = []
+        self._sorted_ids_for_listing: list[ProducerId] = []
         """The sorted ids, between the pages of a listing. They may include expired producers, and repetitions."""
 
     @property
@@ -436,14 +441,14 @@ class ProducerTable:
         """
         message = storage_pb2.ProducerRow.FromString(row)
         state = ProducerState.decode(row) if message.in_transaction else None
-        heappush(self._loaded, (message.log_tick, producer_id, state or row))
+        heappush(self._loading_heap, (message.log_tick, producer_id, state or row))
         return state
 
     def finish_loading(self) -> Iterator[None]:
         """Put the loaded producers in order of expiry, yielding after each slice of work."""
-        while self._loaded:
-            for _ in range(min(len(self._loaded), _AT_ONCE)):
-                _, producer_id, loaded = heappop(self._loaded)
+        while self._loading_heap:
+            for _ in range(min(len(self._loading_heap), _AT_ONCE)):
+                _, producer_id, loaded = heappop(self._loading_heap)
                 if isinstance(loaded, bytes):
                     self._put_packed(producer_id, loaded)
                 else:
@@ -460,7 +465,7 @@ class ProducerTable:
 
     def producers_after(self, after: int, most: int) -> list[tuple[ProducerId, ProducerState]]:
         """Return up to `most` producers with an id above `after`, in order of id."""
-        listed = self._listed or sorted(chain(self._packed, self._states))
+        listed = self._sorted_ids_for_listing or sorted(chain(self._packed, self._states))
         later = groupby(map(listed.__getitem__, range(bisect_right(listed, after), len(listed))))
         ids = list(
             islice(
@@ -468,7 +473,7 @@ class ProducerTable:
                 most,
             )
         )
-        self._listed = listed if len(ids) == most else []
+        self._sorted_ids_for_listing = listed if len(ids) == most else []
         return [
             (producer_id, self._states.get(producer_id) or ProducerState.decode(self._packed[producer_id]))
             for producer_id in ids
@@ -495,8 +500,8 @@ class ProducerTable:
     def put(self, producer_id: ProducerId, state: ProducerState) -> None:
         """Set a producer's state, and mark it as the most recently used."""
         if self._states.pop(producer_id, None) is None:
-            if self._listed and producer_id not in self._packed:
-                insort(self._listed, producer_id)
+            if self._sorted_ids_for_listing and producer_id not in self._packed:
+                insort(self._sorted_ids_for_listing, producer_id)
             self._remove(producer_id)
         self._states[producer_id] = state
 
@@ -507,7 +512,7 @@ class ProducerTable:
 
     def has_expired(self, log_tick: int) -> bool:
         """Return whether `expire` would remove or pack a producer at the time `log_tick`."""
-        return self._next_due(log_tick) <= log_tick
+        return self._next_expiry_tick(log_tick) <= log_tick
 
     def expire(self, log_tick: int, is_limited: bool = False) -> list[ProducerId]:
         """Remove and return the producers that have expired by the time `log_tick`, or about `EXPIRED_MAX` of them.
@@ -523,15 +528,15 @@ class ProducerTable:
                 until = used
         for producer_id in expired:
             self._remove(producer_id)
-        if len(self._listed) > 2 * len(self):  # The listing was abandoned.
-            self._listed = []
+        if len(self._sorted_ids_for_listing) > 2 * len(self):  # The listing was abandoned.
+            self._sorted_ids_for_listing = []
         idle = takewhile(lambda item: log_tick - item[1] >= PACKED_AFTER_MS, self._unpacked_ticks())
         for producer_id, _ in list(islice(idle, _AT_ONCE)):
             self._put_packed(producer_id, self._states.pop(producer_id).encode())
-        self.due_tick = self._next_due(log_tick)
+        self.due_tick = self._next_expiry_tick(log_tick)
         return expired
 
-    def _next_due(self, log_tick: int) -> int:
+    def _next_expiry_tick(self, log_tick: int) -> int:
         """Return when `expire` next has work, at the earliest, given that no producer is put before `log_tick`."""
         packed, unpacked = (
             next((used for _, used in ticks), log_tick) for ticks in (self._packed_ticks(), self._unpacked_ticks())
@@ -565,8 +570,8 @@ class ProducerOverlay:
     these rules:
 
     - Call ``decide`` only while leading, and only after all entries of earlier terms are applied to `table`.
-    - Call ``note`` for every proposed batch, in log order. Use the same log tick for the decision, the note and the
-      entry, because a producer may expire between two ticks.
+    - Call ``note_proposed_batch`` for every proposed batch, in log order. Use the same log tick for the decision, the
+      note and the entry, because a producer may expire between two ticks.
     - Call ``on_applied`` after an entry has been applied to the table.
     - Create a new overlay for each term as leader, because uncommitted entries may be overwritten when it ends.
     """
@@ -575,11 +580,11 @@ class ProducerOverlay:
         self._table = table
         self._states: dict[ProducerId, tuple[LogIndex, ProducerState]] = {}
         """Each producer's state, with the index of the entry that produced it."""
-        self._noted: deque[tuple[LogIndex, ProducerId]] = deque()
+        self._pending_proposals: deque[tuple[LogIndex, ProducerId]] = deque()
 
     def __len__(self) -> int:
         """Return the number of batches that are proposed but not yet applied."""
-        return len(self._noted)
+        return len(self._pending_proposals)
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
         """Decide from its producer's sequence numbers whether `batch` is new or a duplicate, taking into account the
@@ -589,37 +594,45 @@ class ProducerOverlay:
         """
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
-    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+    def note_proposed_batch(self, batch: SentBatch, placement: LogPosition) -> None:
         """Advance the producer's sequence for a batch that the leader has proposed at the log position `placement`."""
         producer_id = batch.producer_id or batch.transaction
         if producer_id:
             state = advance(self.get(producer_id, placement.log_tick), batch, placement)
-            self._note(producer_id, state, placement.index)
+            self._note_proposed_state(producer_id, state, placement.index)
 
-    def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+    def note_transaction_join(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed entry `index` acknowledges queue messages in the producer's transaction.
 
-        ``state_after_join`` must have allowed that.
+        ``state_after_transaction_join`` must have allowed that.
         """
-        state = state_after_join(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
-        self._note(producer_id, state, index, shared=True)
+        state = state_after_transaction_join(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
+        self._note_proposed_state(producer_id, state, index, shared=True)
 
-    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
+    def note_transaction_end(
+        self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0
+    ) -> None:
         """Record that the producer's transaction marker was proposed as entry `index`."""
-        self._note(producer_id, state_after_end(self.get(producer_id, log_tick), epoch, log_tick, number), index)
+        self._note_proposed_state(
+            producer_id, state_after_transaction_end(self.get(producer_id, log_tick), epoch, log_tick, number), index
+        )
 
-    def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
+    def _note_proposed_state(
+        self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False
+    ) -> None:
         """Record a producer's state after the proposed entry `index`. Set `shared` if that entry can also change the
         state of other producers.
         """
-        assert not self._noted or self._noted[-1][0] < index + shared, "entries are noted in log order"
+        assert not self._pending_proposals or self._pending_proposals[-1][0] < index + shared, (
+            "entries are noted in log order"
+        )
         self._states[producer_id] = index, state
-        self._noted.append((index, producer_id))
+        self._pending_proposals.append((index, producer_id))
 
     def on_applied(self, index: LogIndex) -> None:
         """Drop the pending proposals up to log index `index`, because the producer table now includes them."""
-        while self._noted and self._noted[0][0] <= index:
-            _, producer_id = self._noted.popleft()
+        while self._pending_proposals and self._pending_proposals[0][0] <= index:
+            _, producer_id = self._pending_proposals.popleft()
             noted = self._states.get(producer_id)
             if noted is not None and noted[0] <= index:
                 del self._states[producer_id]

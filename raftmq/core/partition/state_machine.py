@@ -26,7 +26,7 @@ from raftmq.core.partition.compaction import effective_command
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, Window
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
-from raftmq.core.partition.named_batch import NamedBatch
+from raftmq.core.partition.named_batch import DeduplicationEntry
 from raftmq.core.partition.producer_state import (
     APPEND,
     EXPIRY_MS,
@@ -34,14 +34,22 @@ from raftmq.core.partition.producer_state import (
     ProducerTable,
     advance,
     has_applied_marker,
-    state_after_end,
-    state_after_join,
+    state_after_transaction_end,
+    state_after_transaction_join,
 )
-from raftmq.core.partition.queues.command_codec import read_settles
-from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Retime, Seek, Settle, Sought
+from raftmq.core.partition.queues.command_codec import read_settlements
+from raftmq.core.partition.queues.commands import (
+    AckInTransaction,
+    ChangeLeaseDeadline,
+    QueueAnswer,
+    QueueCommand,
+    Seek,
+    SeekResult,
+    Settle,
+)
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.held_records import held_key
-from raftmq.core.partition.queues.state_machine import Bounds, Queues
+from raftmq.core.partition.queues.state_machine import LogBounds, Queues
 from raftmq.core.partition.transactions import AbortedTransaction, Transactions
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import (
@@ -54,13 +62,13 @@ from raftmq.core.records.batch import (
     RECORD_IDS_VERSION,
     TRANSACTION_VERSION,
     VERDICTS_VERSION,
-    Sequencing,
+    SequenceCheckMode,
     message_id_of,
 )
 from raftmq.core.records.deduplication_ids import read_record_ids
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.manifest import Manifest, RemoteSegment
-from raftmq.core.records.mirrored_batch import fits_entry
+from raftmq.core.records.mirrored_batch import header_matches_entry
 from raftmq.core.records.state_machine import KeyRange, PoisonEntry, StateKind, StateMachine, poison_entry_error
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
@@ -91,7 +99,7 @@ StateRow = tuple[StateKind, bytes, bytes | None]
 
 
 @frozen
-class _Batch:
+class _DeduplicationFields:
     """The header fields of a batch in the log that are needed to deduplicate by producer sequence or message id."""
 
     producer_id: ProducerId
@@ -103,15 +111,15 @@ class _Batch:
     transaction: ProducerId
     flags: int
     priority: int
-    sequencing: Sequencing
+    sequencing: SequenceCheckMode
 
 
 class PartitionMachine(StateMachine):
     """The state machine of one partition replica, which tracks offsets, producers, transactions and work queues (queue
     groups).
 
-    The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_rows`) as
-    rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
+    The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_changed_rows`)
+    as rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
     must never be written ahead of the entries that they derive from.
 
     If `apply` raises PoisonEntry, the state is unchanged and the partition must stop on this node.
@@ -136,7 +144,7 @@ class PartitionMachine(StateMachine):
         leaders: it is not stored, and decides nothing.
         """
         self._dirty: set[ProducerId] = set()
-        self._dirty_ids: dict[int, NamedBatch | None] = {}
+        self._dirty_ids: dict[int, DeduplicationEntry | None] = {}
         """Changed message ids by number. None marks an id that was forgotten."""
         self._dirty_aborted: dict[Offset, AbortedTransaction | None] = {}
         """Changed aborted transactions by marker offset. None marks one that was forgotten."""
@@ -159,7 +167,7 @@ class PartitionMachine(StateMachine):
     def offloaded_manifest(self) -> Manifest | None:
         return self.manifest if self.manifest.next_index else None
 
-    def _note_start(self) -> None:
+    def _update_queues_log_start(self) -> None:
         self.queues.log_start, self.queues.whole_from = self.log_start_offset, self.uncompacted_from
 
     @property
@@ -195,7 +203,7 @@ class PartitionMachine(StateMachine):
             if kind >= StateKind.QUEUE_GROUP:
                 self.queues.load(kind, key, value)
             elif kind is StateKind.MESSAGE_ID:
-                self.message_ids.load(NamedBatch.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+                self.message_ids.load(DeduplicationEntry.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
             elif kind is StateKind.MESSAGE_ID_PAGE:
                 self.message_ids.pages.load(key, value)
             elif kind is StateKind.PRODUCER:
@@ -223,8 +231,8 @@ class PartitionMachine(StateMachine):
 
         If this raises PoisonEntry, nothing has changed.
         """
-        self._check_next(entry)
-        self._check(entry)
+        self._check_next_entry(entry)
+        self._check_entry_invariants(entry)
         while self.is_busy:
             self.run_deferred_work()
         answers: tuple[QueueAnswer, ...] = ()
@@ -239,7 +247,7 @@ class PartitionMachine(StateMachine):
         if entry.log_tick >= self.producers.due_tick:
             self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
         if self.message_ids.total:
-            self._forget_ids(entry.log_tick)
+            self._forget_expired_message_ids(entry.log_tick)
         self.applied_index = entry.index
         self.next_offset = entry.next_offset
         self.log_tick = entry.log_tick
@@ -249,10 +257,10 @@ class PartitionMachine(StateMachine):
     def run_deferred_work(self) -> None:
         self.is_busy = self.queues.reindex_slice()
 
-    def take_ranges(self) -> list[KeyRange]:
+    def take_deleted_ranges(self) -> list[KeyRange]:
         return self.message_ids.pages.take_ranges() + self.queues.take_ranges()
 
-    def take_rows(self) -> list[StateRow]:
+    def take_changed_rows(self) -> list[StateRow]:
         """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
         must be written to disk atomically.
         """
@@ -276,7 +284,7 @@ class PartitionMachine(StateMachine):
         self._dirty_aborted.clear()
         rows += self.message_ids.pages.take_rows()
         if self.manifest.changed:
-            rows += [(StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.take_rows()]
+            rows += [(StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.take_changed_rows()]
         if self.comparison != self._taken_comparison:
             self._taken_comparison = self.comparison
             rows.append((StateKind.MIRROR_COMPARISON, b"", self.comparison or None))
@@ -345,9 +353,9 @@ class PartitionMachine(StateMachine):
         self.compaction_target = (
             checked_compact_command(from_message(CompactCommand, row.fold)) if row.HasField("fold") else None
         )
-        self._note_start()
+        self._update_queues_log_start()
 
-    def _check(self, entry: LogEntry) -> None:
+    def _check_entry_invariants(self, entry: LogEntry) -> None:
         """Check the invariants that hold for every entry from a correct leader."""
         if entry.base_offset != self.next_offset:
             raise poison_entry_error(
@@ -379,13 +387,13 @@ class PartitionMachine(StateMachine):
             return ()
         settles = self._check_settlements(entry) if entry.version == VERDICTS_VERSION else ()
         if entry.version == RECORD_IDS_VERSION:
-            self._remember_records(batch, entry)
+            self._remember_record_ids(batch, entry)
         elif batch.producer_id or batch.message_id or batch.transaction:
-            self._remember(batch, entry)
+            self._record_for_deduplication(batch, entry)
         if batch.priority:
             self.prioritized_below = entry.next_offset
         if settles:
-            return self.queues.apply(QueueCommand(settles), now, Bounds(self.uncompacted_from, self.next_offset))
+            return self.queues.apply(QueueCommand(settles), now, LogBounds(self.uncompacted_from, self.next_offset))
         self.queues.advance_time(now)
         return ()
 
@@ -397,11 +405,11 @@ class PartitionMachine(StateMachine):
             header = types_pb2.BatchHeader.FromString(entry.inline)
         except DecodeError:
             raise poison_entry_error(entry, _UNREADABLE_HEADER) from None
-        if header.crc32c != entry.payload_crc or not fits_entry(header, entry.version, entry.count):
+        if header.crc32c != entry.payload_crc or not header_matches_entry(header, entry.version, entry.count):
             raise poison_entry_error(
                 entry, f"covers {entry.count} offsets, which does not match the header of its mirrored batch"
             )
-        if not self.mirror.accepts(entry.base_offset):
+        if not self.mirror.may_append_at(entry.base_offset):
             raise poison_entry_error(
                 entry, f"holds a mirrored batch that the leader should have rejected: {self.mirror}"
             )
@@ -422,7 +430,7 @@ class PartitionMachine(StateMachine):
         PoisonEntry if they are invalid, since the leader has already validated them.
         """
         try:
-            settles = read_settles(entry.inline)
+            settles = read_settlements(entry.inline)
         except ValueError as error:
             raise poison_entry_error(entry, f"holds {error}") from None
         objection = self.queues.settlement_problem(settles, entry.log_tick)
@@ -432,7 +440,7 @@ class PartitionMachine(StateMachine):
             )
         return settles
 
-    def _remember(self, batch: _Batch, entry: LogEntry) -> None:
+    def _record_for_deduplication(self, batch: _DeduplicationFields, entry: LogEntry) -> None:
         """Record a batch's producer sequence or message id for deduplication, after verifying that it is valid and
         new.
         """
@@ -449,9 +457,9 @@ class PartitionMachine(StateMachine):
             raise poison_entry_error(
                 entry, f"holds a duplicate batch that the leader should not have appended: {batch}"
             )
-        placement = _placement(entry)
+        placement = _log_position_of(entry)
         if batch.message_id:
-            self._forget_ids(entry.log_tick)
+            self._forget_expired_message_ids(entry.log_tick)
             remembered = self.message_ids.remember(batch, placement)
             self._dirty_ids[remembered.number] = remembered
             self._page_new_ids(1)
@@ -461,7 +469,7 @@ class PartitionMachine(StateMachine):
         if batch.transaction:
             self.transactions.note_batch(batch.transaction, entry.base_offset)
 
-    def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
+    def _remember_record_ids(self, batch: _DeduplicationFields, entry: LogEntry) -> None:
         """Record the per-record ids of a batch for deduplication, after verifying that the leader left out
         duplicates.
         """
@@ -479,8 +487,8 @@ class PartitionMachine(StateMachine):
                 raise poison_entry_error(
                     entry, f"holds a duplicate record with id {record_id!r}, which the leader should have left out"
                 )
-        self._forget_ids(entry.log_tick)
-        for remembered in self.message_ids.remember_records(ids, _placement(entry)):
+        self._forget_expired_message_ids(entry.log_tick)
+        for remembered in self.message_ids.remember_records(ids, _log_position_of(entry)):
             self._dirty_ids[remembered.number] = remembered
         self._page_new_ids(len(ids))
 
@@ -488,14 +496,14 @@ class PartitionMachine(StateMachine):
         """Fill as many pages as the newest `count` ids have completed. Older ones are left to ``PageCommand``."""
         total = self.message_ids.total
         if (completed := total // PAGE_IDS - (total - count) // PAGE_IDS) and self.is_paged:
-            self._page_ids(completed)
+            self._move_message_ids_to_pages(completed)
 
-    def _page_ids(self, pages: int) -> None:
+    def _move_message_ids_to_pages(self, pages: int) -> None:
         for moved in self.message_ids.fill_pages(pages):
             if self._dirty_ids.pop(moved.number, None) is None:  # otherwise its row was never written
                 self._dirty_ids[moved.number] = None
 
-    def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
+    def _end_transaction(self, marker: _DeduplicationFields, entry: LogEntry) -> None:
         """Apply a transaction marker. A leader never appends one twice, so a repeat raises and changes nothing."""
         producer_id = marker.transaction
         epoch = marker.producer_epoch
@@ -506,27 +514,27 @@ class PartitionMachine(StateMachine):
                 entry,
                 f"ends a transaction of producer {producer_id} that has already ended (the marker has epoch {epoch})",
             )
-        self.producers.put(producer_id, state_after_end(state, epoch, entry.log_tick, number))
+        self.producers.put(producer_id, state_after_transaction_end(state, epoch, entry.log_tick, number))
         self._dirty.add(producer_id)
         aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
         if aborted is not None:
             self._dirty_aborted[aborted.marker] = aborted
 
-    def _join_transaction(self, log_tick: int, op: Reserve) -> bool:
+    def _join_transaction(self, log_tick: int, op: AckInTransaction) -> bool:
         """Open the producer's transaction in this partition, so that queue messages can be acknowledged in it.
 
         Return False if the transaction has ended, or if the previous one has not.
         """
         state = self.producers.get(op.producer_id, log_tick)
         try:
-            state = state_after_join(state, op.producer_id, op.producer_epoch, log_tick)
+            state = state_after_transaction_join(state, op.producer_id, op.producer_epoch, log_tick)
         except RaftmqError:
             return False
         self.producers.put(op.producer_id, state)
         self._dirty.add(op.producer_id)
         return True
 
-    def _forget_ids(self, log_tick: int) -> None:
+    def _forget_expired_message_ids(self, log_tick: int) -> None:
         for gone in self.message_ids.forget(log_tick):
             self._dirty_ids[gone.number] = None
 
@@ -538,13 +546,13 @@ class PartitionMachine(StateMachine):
             raise poison_entry_error(entry, f"holds {error}") from None
         now = Now(entry.log_tick, entry.wall_ms)
         if isinstance(command, QueueCommand):
-            bounds = Bounds(self.uncompacted_from, self.next_offset)
+            bounds = LogBounds(self.uncompacted_from, self.next_offset)
             answers = self.queues.apply(command, now, bounds, partial(self._join_transaction, entry.log_tick))
             self.run_deferred_work()
             for op, answer in zip(command.ops, answers, strict=True):
-                if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, Sought):
+                if isinstance(op, Seek) and op.forgets_ids and isinstance(answer, SeekResult):
                     self.message_ids.purged_below = max(self.message_ids.purged_below, answer.offset)
-                elif isinstance(op, Retime) and len(op.offsets) >= RETIMED_MANY:
+                elif isinstance(op, ChangeLeaseDeadline) and len(op.offsets) >= RETIMED_MANY:
                     self.is_busy = True
             return answers
         self.queues.advance_time(now)
@@ -553,26 +561,26 @@ class PartitionMachine(StateMachine):
                 pass
             case commands.TrimCommand(offset, index, makes_room):
                 self._trim(offset, LogIndex(min(index, entry.index)), now, makes_room=makes_room)
-            case commands.WindowCommand(window):
+            case commands.DeduplicationWindowCommand(window):
                 # Ids that have left the old window stay forgotten under a wider one.
-                self._forget_ids(entry.log_tick)
+                self._forget_expired_message_ids(entry.log_tick)
                 self.message_ids.set_window(window, entry.log_tick)
-            case commands.PageCommand():
+            case commands.PageStateCommand():
                 self.is_paged = self.is_busy = True
-                self._page_ids(ID_PAGES_MAX)
+                self._move_message_ids_to_pages(ID_PAGES_MAX)
                 self.queues.page_out()
             case commands.FenceMirrorCommand(epoch):
                 self.mirror = self.mirror.as_fenced(epoch)
             case commands.DemoteCommand(epoch):
                 self.mirror = self.mirror.as_demoted(epoch, self.next_offset)
                 self.comparison = b""
-            case commands.ComparisonCommand(comparison):
+            case commands.MirrorDivergenceCommand(comparison):
                 self.comparison = comparison
             case CompactCommand() if not self.manifest.next_index:
                 self.compaction_target = effective_command(
                     self.compaction_target, command, self.compactable_before(), entry.index
                 )
-                self._note_start()
+                self._update_queues_log_start()
             case commands.OffloadCommand(segment, cluster_id) if self.may_offload(segment):
                 self.manifest.add(segment, cluster_id)
             case commands.ExpireSegmentsCommand(delay_ms) if self.manifest.next_index:
@@ -590,26 +598,29 @@ class PartitionMachine(StateMachine):
             self.compaction_target is None
             and segment.last_index <= self.applied_index
             and segment.next_offset <= self.last_stable_offset
-            and self.manifest.accepts(segment, self.log_start_offset, self.raft_start)
+            and self.manifest.can_append(segment, self.log_start_offset, self.raft_start)
         )
 
     def compactable_before(self) -> Offset:
         """Return the highest offset up to which the log may be compacted."""
         stable = self.last_stable_offset
-        return self.queues.deletable_below(min(stable, self.queues.done_below())) if self.queues else stable
+        return self.queues.deletable_below(min(stable, self.queues.finished_below_offset())) if self.queues else stable
 
-    def trim_step(self, wanted: Offset) -> Offset:
+    def next_trim_offset(self, wanted: Offset) -> Offset:
         """Return how far one trim should go towards the offset `wanted`, so that applying it takes little time."""
         return min(
-            self.queues.trim_step(wanted, TRIMMED_MAX), self.transactions.aborted_history.step_end(wanted, TRIMMED_MAX)
+            self.queues.next_trim_offset(wanted, TRIMMED_MAX),
+            self.transactions.aborted_history.next_trim_offset(wanted, TRIMMED_MAX),
         )
 
-    def trim_steps(self, first: Offset, wanted: Offset) -> list[Offset]:
+    def trim_step_offsets(self, first: Offset, wanted: Offset) -> list[Offset]:
         """Return where to stop on the way from `first` to `wanted`, for trims that are all proposed at once."""
         if wanted - first <= TRIMMED_MAX:
             return []
-        steps = self.queues.trim_steps(first, wanted, TRIMMED_MAX)
-        return sorted(map(Offset, steps.union(self.transactions.aborted_history.step_ends(first, wanted, TRIMMED_MAX))))
+        steps = self.queues.trim_step_offsets(first, wanted, TRIMMED_MAX)
+        return sorted(
+            map(Offset, steps.union(self.transactions.aborted_history.trim_step_offsets(first, wanted, TRIMMED_MAX)))
+        )
 
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
@@ -621,23 +632,23 @@ class PartitionMachine(StateMachine):
         start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
         is_small = makes_room and start - self.log_start_offset < TRIMMED_MAX // 2
         self.log_start_offset = max(self.log_start_offset, start)
-        self._note_start()
+        self._update_queues_log_start()
         if start >= wanted and asked <= stable:  # otherwise earlier entries still hold readable records
             self.raft_start = max(self.raft_start, index)
         self._forget_aborted(self.log_start_offset)
-        # This may be one of many steps (`trim_step`, `trim_steps`), whose rows must not pile up.
-        self.is_busy = not is_small and (bool(self._dirty_aborted) or not self.queues.skips_in_bulk)
+        # This may be one of many steps (`next_trim_offset`, `trim_step_offsets`), whose rows must not pile up.
+        self.is_busy = not is_small and (bool(self._dirty_aborted) or not self.queues.can_skip_in_bulk)
 
     def _forget_aborted(self, below: Offset) -> None:
         for gone in self.transactions.forget(below):
             self._dirty_aborted[gone.marker] = None
 
 
-def _placement(entry: LogEntry) -> LogPosition:
+def _log_position_of(entry: LogEntry) -> LogPosition:
     return LogPosition(entry.base_offset, entry.index, entry.term, WallMs(entry.wall_ms), entry.log_tick)
 
 
-def _read_batch(entry: LogEntry) -> _Batch:
+def _read_batch(entry: LogEntry) -> _DeduplicationFields:
     if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
         raise poison_entry_error(
             entry, f"holds a batch of version {entry.version}, but this node supports only up to {MIRRORED_VERSION}"
@@ -660,7 +671,7 @@ def _read_batch(entry: LogEntry) -> _Batch:
         raise poison_entry_error(
             entry, f"holds a batch of version {entry.version}, for which flags {flags:#x} are invalid"
         )
-    return _Batch(
+    return _DeduplicationFields(
         _NO_PRODUCER if flags & _NOT_NUMBERED else producer_id,
         header.producer_epoch,
         header.first_sequence,
@@ -670,5 +681,5 @@ def _read_batch(entry: LogEntry) -> _Batch:
         producer_id if flags & FLAG_TRANSACTIONAL else _NO_PRODUCER,
         flags,
         header.priority,
-        Sequencing.RESUMING if header.codec == types_pb2.CODEC_KAFKA else Sequencing.STRICT,
+        SequenceCheckMode.RESUMING if header.codec == types_pb2.CODEC_KAFKA else SequenceCheckMode.STRICT,
     )

@@ -76,63 +76,70 @@ class AbortedHistory:
 
     def __init__(self) -> None:
         self._aborted: list[AbortedTransaction] = []
-        self._floors: list[Offset] = []
+        self._suffix_min_first_offsets: list[Offset] = []
         """For each transaction, the lowest first offset of it and all later ones. So this list is ascending."""
-        self._first = 0
+        self._start_index = 0
         """Where this history begins in both lists, which it shares with the one that it was split from."""
 
     def __iter__(self) -> Iterator[AbortedTransaction]:
-        return islice(self._aborted, self._first, None)
+        return islice(self._aborted, self._start_index, None)
 
     @property
     def memory_bytes(self) -> int:
-        return (len(self._aborted) - self._first) * _ABORTED_BYTES
+        return (len(self._aborted) - self._start_index) * _ABORTED_BYTES
 
     def append(self, aborted: AbortedTransaction) -> None:
-        overlapped = bisect_right(self._floors, aborted.first_offset)
+        overlapped = bisect_right(self._suffix_min_first_offsets, aborted.first_offset)
         self._aborted.append(aborted)
-        self._floors[overlapped:] = [aborted.first_offset] * (len(self._aborted) - overlapped)
+        self._suffix_min_first_offsets[overlapped:] = [aborted.first_offset] * (len(self._aborted) - overlapped)
 
     def split(self, offset: Offset) -> tuple[list[AbortedTransaction], AbortedHistory]:
         """Return the transactions that ended before `offset`, and a history of the others. This one loses nothing.
 
         The lists are copied only once half of them is gone, so a trim does not take time for what it leaves.
         """
-        first = self._position(offset)
-        if first == self._first:
+        first = self._first_index_ending_from(offset)
+        if first == self._start_index:
             return [], self
         rest = AbortedHistory()
         if 2 * first < len(self._aborted):
             rest._aborted = self._aborted
-            rest._floors = self._floors
-            rest._first = first
+            rest._suffix_min_first_offsets = self._suffix_min_first_offsets
+            rest._start_index = first
         else:
-            rest._aborted, rest._floors = self._aborted[first:], self._floors[first:]
-        return self._aborted[self._first : first], rest
+            rest._aborted, rest._suffix_min_first_offsets = (
+                self._aborted[first:],
+                self._suffix_min_first_offsets[first:],
+            )
+        return self._aborted[self._start_index : first], rest
 
-    def step_end(self, wanted: Offset, most: int) -> Offset:
+    def next_trim_offset(self, wanted: Offset, most: int) -> Offset:
         """Return the highest offset up to `wanted` before which at most `most` transactions ended."""
-        following = self._first + most
+        following = self._start_index + most
         return min(wanted, self._aborted[following].marker) if following < len(self._aborted) else wanted
 
-    def step_ends(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
+    def trim_step_offsets(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
         """Return offsets that cut the range from `first` to `wanted` into parts in which `most` transactions ended."""
         return [
             transaction.marker
-            for transaction in self._aborted[self._position(first) + most : self._position(wanted) : most]
+            for transaction in self._aborted[
+                self._first_index_ending_from(first) + most : self._first_index_ending_from(wanted) : most
+            ]
         ]
 
     def between(self, first: Offset, end: Offset) -> list[AbortedTransaction]:
         """Return the transactions that may have records in [first, end), sorted by first offset."""
-        candidates = self._aborted[self._position(first) : bisect_left(self._floors, end)]
+        candidates = self._aborted[
+            self._first_index_ending_from(first) : bisect_left(self._suffix_min_first_offsets, end)
+        ]
         return sorted(
             (transaction for transaction in candidates if transaction.first_offset < end),
             key=attrgetter("first_offset"),
         )
 
-    def _position(self, offset: Offset) -> int:
+    def _first_index_ending_from(self, offset: Offset) -> int:
         """Return the position of the first transaction that did not end before `offset`."""
-        return bisect_left(self._aborted, offset, self._first, key=_END)
+        return bisect_left(self._aborted, offset, self._start_index, key=_END)
 
 
 class BatchFilter:
@@ -143,11 +150,11 @@ class BatchFilter:
     """
 
     def __init__(self, aborted: Iterable[AbortedTransaction]) -> None:
-        self._by_producer: dict[int, list[AbortedTransaction]] = {}
+        self._aborted_by_producer: dict[int, list[AbortedTransaction]] = {}
         for transaction in aborted:
-            self._by_producer.setdefault(transaction.producer_id, []).append(transaction)
+            self._aborted_by_producer.setdefault(transaction.producer_id, []).append(transaction)
 
-    def is_seen(self, batch: StoredHeader) -> bool:
+    def is_stored_batch_visible(self, batch: StoredHeader) -> bool:
         return self.is_visible(types_pb2.BatchHeader.FromString(batch.header), batch.base_offset)
 
     def is_visible(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
@@ -156,7 +163,7 @@ class BatchFilter:
             return False
         if not header.flags & FLAG_TRANSACTIONAL:
             return True
-        aborted = self._by_producer.get(header.producer_id, [])
+        aborted = self._aborted_by_producer.get(header.producer_id, [])
         following = bisect_right(aborted, offset, key=_END)  # the transactions of one producer do not overlap
         return following == len(aborted) or offset < aborted[following].first_offset
 

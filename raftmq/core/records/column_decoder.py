@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import open_record_set
+from raftmq.core.records.batch import decode_record_set
 from raftmq.errors import KeyRequired
 from raftmq.internal.v1 import columns_pb2
 from raftmq.v1 import types_pb2
@@ -47,7 +47,7 @@ class Columns(NamedTuple):
 
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int = 0) -> Columns:
     """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
-    record_set, raw = open_record_set(header, payload)
+    record_set, raw = decode_record_set(header, payload)
     joined = _parse_as_columns(record_set, raw)
     records = record_set.records
 
@@ -66,13 +66,15 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms
         offset_deltas=deltas,
         keys=column(joined.key, lambda record: record.key if record.HasField("key") else None),
         values=column(joined.value, lambda record: record.value if record.HasField("value") else None),
-        headers=_headers(joined.headers, records) if joined.HasField("headers") else repeat(()),
+        headers=_split_headers_by_record(joined.headers, records) if joined.HasField("headers") else repeat(()),
         timestamps_ms=column(joined.timestamp_ms, lambda record: record.timestamp_ms or None),
         append_times_ms=append_times_ms,
     )
 
 
-def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]) -> list[tuple[Header, ...]]:
+def _split_headers_by_record(
+    joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]
+) -> list[tuple[Header, ...]]:
     """Return the headers of each record, by slicing the batch-wide lists of header names and values. If a name or a
     value is empty, those lists are incomplete, and the headers are read from each record instead.
     """
@@ -89,13 +91,13 @@ def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | No
     """
     if header.codec == types_pb2.CODEC_KAFKA:
         return kafka_batch.first_without_key(payload, header.count)
-    record_set, raw = open_record_set(header, payload)
+    record_set, raw = decode_record_set(header, payload)
     if len(columns_pb2.RecordColumns.FromString(raw).records.key) == header.count:
         return None
     return next((position for position, record in enumerate(record_set.records) if not record.HasField("key")), None)
 
 
-def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field: str) -> None:
+def check_batch_has_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field: str) -> None:
     """Raise KeyRequired if a record has no key, which a compacted topic requires. Raises CorruptBatch or Unimplemented
     if the batch cannot be decoded.
     """

@@ -51,7 +51,7 @@ class CorruptSegment(ValueError):
 
 
 @frozen
-class SegmentRow:
+class SegmentSummary:
     """The stored summary of a compacted segment: its offset bounds, record count, size and content checksum.
 
     Its content is a function of the log and of the first three fields, which only grow.
@@ -81,7 +81,7 @@ class SegmentRow:
         ).SerializeToString()
 
     @classmethod
-    def decode(cls, value: bytes) -> SegmentRow:
+    def decode(cls, value: bytes) -> SegmentSummary:
         """Decode the stored summary of a compacted segment. Raises CorruptSegment if it is invalid."""
         try:
             row = storage_pb2.BaseRow.FromString(value)
@@ -94,7 +94,7 @@ class SegmentRow:
         start = Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
-    def with_changes(self, records: int, size: int, digest: int) -> SegmentRow:
+    def with_changes(self, records: int, size: int, digest: int) -> SegmentSummary:
         """Return a copy of the segment summary with these changes added to its record count, size and checksum. Raises
         CorruptSegment if more is removed than the segment has.
         """
@@ -110,15 +110,15 @@ class SegmentRow:
 # -- rows ------------------------------------------------------------------------------------------------------------
 
 
-def record_key(offset: int) -> bytes:
+def record_storage_key(offset: int) -> bytes:
     return RECORD + _OFFSET.pack(offset)
 
 
-def deletion_key(offset: int) -> bytes:
+def tombstone_storage_key(offset: int) -> bytes:
     return DELETION + _OFFSET.pack(offset)
 
 
-def key_offset(key: bytes) -> Offset:
+def offset_of_storage_key(key: bytes) -> Offset:
     """Return the offset in the storage key of a record or tombstone. Raises CorruptSegment."""
     if len(key) != 1 + _OFFSET.size:
         raise CorruptSegment(f"the storage key {key.hex()} in a compacted segment does not contain a valid offset")
@@ -168,7 +168,7 @@ def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[
     return value, blake2b(_OFFSET.pack(offset) + value, digest_size=HASH_BYTES).digest()
 
 
-def encode_whole(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
+def encode_whole_batch(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
     """Encode a batch whose records cannot be parsed, so that log compaction keeps it whole in the compacted segment."""
     body = _HEAD.pack(_WHOLE_FORMAT, wall_ms) + _WHOLE.pack(count, len(header)) + header + payload
     return body + _CRC.pack(crc32c(body))
@@ -194,7 +194,7 @@ class KeptRecord:
         return self.content.count if isinstance(self.content, WholeBatch) else 1
 
 
-def decode_kept(value: bytes) -> KeptRecord:
+def decode_kept_record(value: bytes) -> KeptRecord:
     """Decode a record of a compacted segment. Raises CorruptSegment if it is damaged or has an unknown format."""
     end = len(value) - _CRC.size
     if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
@@ -240,7 +240,7 @@ class SparseBatch:
     """False for an unparsable batch that was kept as it arrived."""
 
 
-def sparse_batches(
+def assemble_sparse_batches(
     rows: Iterable[tuple[bytes, bytes]], position: Offset, *, exact_times: bool = False
 ) -> Iterator[SparseBatch]:
     """Assemble the records of a compacted segment into batches for a consumer that reads from the offset `position`.
@@ -256,8 +256,8 @@ def sparse_batches(
     size = period = begun_ms = 0
     period_ms = 1 if exact_times else _SECOND_MS
     for key, value in rows:
-        offset = key_offset(key)
-        kept = decode_kept(value)
+        offset = offset_of_storage_key(key)
+        kept = decode_kept_record(value)
         is_whole = isinstance(kept.content, WholeBatch)
         if parts and (
             is_whole or size >= BATCH_BYTES or kept.wall_ms // period_ms != period or offset - position > DELTA_MAX

@@ -50,8 +50,8 @@ def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
     Raises InvalidArgument (a codec or a size that is not supported) and CorruptBatch, with their paths under `field`,
     the path of the batch.
     """
-    _check_declared(codec, payload, raw_size, field)
-    end = _zstd_end(payload) if codec == types_pb2.CODEC_ZSTD else _lz4_end(payload)
+    _check_codec_and_size(codec, payload, raw_size, field)
+    end = _zstd_frame_end(payload) if codec == types_pb2.CODEC_ZSTD else _lz4_frame_end(payload)
     if end != len(payload):
         if end is None:
             what = f"are not a whole frame of {codec_name(codec)} with at most {BLOCKS_MAX} blocks"
@@ -62,7 +62,7 @@ def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
         raise CorruptBatch(f"the records {what}", field=f"{field}.records")
 
 
-def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> None:
+def _check_codec_and_size(codec: int, payload: bytes, raw_size: int, field: str) -> None:
     """Check the codec and the uncompressed size, and that the compressed frame's header declares the same size, if any.
     Raises InvalidArgument for an unsupported codec or size, and CorruptBatch for a bad frame header.
     """
@@ -75,7 +75,9 @@ def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> No
             f"the uncompressed size must be between 1 and {RAW_SIZE_MAX} bytes, not {raw_size}",
             field=f"{field}.header.raw_size",
         )
-    declared = _zstd_size(payload, field) if codec == types_pb2.CODEC_ZSTD else _lz4_size(payload, field)
+    declared = (
+        _zstd_declared_size(payload, field) if codec == types_pb2.CODEC_ZSTD else _lz4_declared_size(payload, field)
+    )
     if declared is not None and declared != raw_size:
         raise CorruptBatch(
             f"the batch header says {raw_size} bytes before compression, but the compressed frame says {declared}",
@@ -92,7 +94,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
     if codec not in _KNOWN:
         raise Unimplemented(f"records compressed with {codec_name(codec)} cannot be read by this version")
     try:
-        _check_declared(codec, payload, raw_size, "batch")
+        _check_codec_and_size(codec, payload, raw_size, "batch")
     except InvalidArgument as error:
         raise CorruptBatch(error.message, field=error.field) from None
     try:
@@ -111,7 +113,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
     return raw
 
 
-def _zstd_size(payload: bytes, field: str) -> int | None:
+def _zstd_declared_size(payload: bytes, field: str) -> int | None:
     """Return the uncompressed size that a zstd frame declares, or None if it declares none."""
     try:
         dictionary_id, window_size, raw_size = zstd.frame_parameters(payload)
@@ -128,7 +130,7 @@ def _zstd_size(payload: bytes, field: str) -> int | None:
     return raw_size
 
 
-def _lz4_size(payload: bytes, field: str) -> int | None:
+def _lz4_declared_size(payload: bytes, field: str) -> int | None:
     """Return the uncompressed size that an lz4 frame declares, or None if it declares none."""
     try:
         frame = lz4.frame.get_frame_info(payload)
@@ -139,7 +141,7 @@ def _lz4_size(payload: bytes, field: str) -> int | None:
     return int(frame["content_size"]) or None
 
 
-def _zstd_end(payload: bytes) -> int | None:
+def _zstd_frame_end(payload: bytes) -> int | None:
     """Return where the first zstd frame ends (RFC 8878, section 3.1.1), or None if it is truncated or invalid."""
     (at, has_checksum), size = zstd.frame_layout(payload), len(payload)
     for _ in range(BLOCKS_MAX):
@@ -156,7 +158,7 @@ def _zstd_end(payload: bytes) -> int | None:
     return None
 
 
-def _lz4_end(payload: bytes) -> int | None:
+def _lz4_frame_end(payload: bytes) -> int | None:
     """Return where the first lz4 frame ends (LZ4 Frame Format 1.6), or None if it is truncated."""
     flags = payload[4]
     size = len(payload)
@@ -179,7 +181,7 @@ def _unzstd(payload: bytes, raw_size: int) -> bytes:
     return zstd.decompress(payload, raw_size, RAW_SIZE_MAX)
 
 
-def unzstd_start(data: bytes) -> bytes:
+def unzstd_first_frame(data: bytes) -> bytes:
     """Decompress the first zstd frame in `data` to at most RAW_SIZE_MAX + 1 bytes. Raises RuntimeError, as lz4 does."""
     try:
         return zstd.decompress_start(data, RAW_SIZE_MAX + 1, RAW_SIZE_MAX)

@@ -34,7 +34,7 @@ def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") 
         check_message_id(record_id, f"{field}[{position}]")
 
 
-def named_batch(
+def build_batch_with_ids(
     records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int, former_ids: Sequence[str] = ()
 ) -> CheckedBatch:
     """Build a batch of `records` with their validated `ids`. Raises InvalidArgument or MessageTooLarge."""
@@ -50,13 +50,13 @@ def named_batch(
 
 def select_records(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
     """Return a batch with only the records at the ascending `positions` of `batch`, and their deduplication ids.
-    `batch` must have been built by ``named_batch``.
+    `batch` must have been built by ``build_batch_with_ids``.
     """
     if len(positions) == batch.count:
         return batch
     records = types_pb2.RecordSet.FromString(batch.payload).records
     ids = [batch.record_ids[position] for position in positions]
-    return named_batch([records[position] for position in positions], ids, 2 * batch.size)
+    return build_batch_with_ids([records[position] for position in positions], ids, 2 * batch.size)
 
 
 def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:

@@ -36,7 +36,7 @@ _CHECKSUM = b"sum:"
 
 
 @frozen
-class Seals:
+class HeaderSigner:
     """Creates and verifies the HMAC signatures (seals) on record headers for one cluster. The defaults suit an
     unsecured cluster.
     """
@@ -49,7 +49,7 @@ class Seals:
     def add(self, name: str, record: types_pb2.Record) -> None:
         """Sign a record by adding the HMAC signature header `name`. The record must otherwise be complete."""
         if name == SQS_SEAL:
-            record.headers.add(name=name, value=_checksum(record))
+            record.headers.add(name=name, value=_sqs_content_checksum(record))
         if self.secret:
             record.headers.add(name=name, value=self.sign(name, record))
 
@@ -65,7 +65,7 @@ class Seals:
         return bool(signatures and self.secret) and hmac.compare_digest(signatures[-1], self.sign(name, record))
 
     def sign(self, name: str, record: types_pb2.Record) -> bytes:
-        return hmac.digest(self.secret, _content(name, record), "sha256").hex()[:_DIGITS].encode()
+        return hmac.digest(self.secret, _signed_content(name, record), "sha256").hex()[:_DIGITS].encode()
 
 
 def seal_names(record: types_pb2.Record) -> list[str]:
@@ -84,14 +84,14 @@ def is_altered_copy(record: types_pb2.Record) -> bool:
     checksums = [
         header.value for header in record.headers if header.name == SQS_SEAL and header.value.startswith(_CHECKSUM)
     ]
-    return bool(checksums) and checksums[-1] != _checksum(record)
+    return bool(checksums) and checksums[-1] != _sqs_content_checksum(record)
 
 
-def _checksum(record: types_pb2.Record) -> bytes:
-    return _CHECKSUM + blake2b(_content(SQS_SEAL, record), digest_size=8).hexdigest().encode()
+def _sqs_content_checksum(record: types_pb2.Record) -> bytes:
+    return _CHECKSUM + blake2b(_signed_content(SQS_SEAL, record), digest_size=8).hexdigest().encode()
 
 
-def _content(name: str, record: types_pb2.Record) -> bytes:
+def _signed_content(name: str, record: types_pb2.Record) -> bytes:
     """Serialize what the seal `name` covers."""
     parts = [b"record seal", name.encode(), b"%d%d" % (record.HasField("key"), record.HasField("value"))]
     parts += [record.key, record.value]
@@ -102,4 +102,4 @@ def _content(name: str, record: types_pb2.Record) -> bytes:
     return b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
 
-NO_SEALS = Seals()
+NO_SEALS = HeaderSigner()

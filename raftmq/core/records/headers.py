@@ -16,7 +16,7 @@ KAFKA_DEAD_LETTER_PREFIX = "__dlq.errors."
 """Begins the headers that Kafka gives the dead letters of a share group (KIP-1191)."""
 DEAD_LETTER_PREFIX = "raftmq-dead-letter-"
 OTHER_HEADERS = "raftmq-other-headers"
-"""This header lists the headers that a message cannot carry under their own names. See ``describe_headers``."""
+"""This header lists the headers that a message cannot carry under their own names. See ``pack_headers_as_json``."""
 TOMBSTONE = "raftmq-tombstone"
 """This header marks an empty body that stands for a record without a value."""
 SQS_ID = "sqs:id"
@@ -68,7 +68,7 @@ def last_by_name(headers: Iterable[Header]) -> tuple[dict[str, bytes], list[Head
     return last, hidden
 
 
-def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
+def pack_headers_as_json(headers: Sequence[Header], max_bytes: int) -> bytes:
     """Pack record headers into one ASCII JSON array of at most `max_bytes` (256 or more). It becomes the value of the
     single header `OTHER_HEADERS`, which stands in for headers that cannot be passed on individually.
 
@@ -80,7 +80,7 @@ def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
     for position, (name, value) in enumerate(headers):
         # A long value must leave room for the names that follow it.
         room = free_bytes - _NAME_BYTES_RESERVED * (len(headers) - position - 1)
-        part = _encode({"name": name, **_value_field(value)}) if len(value) < room else ""
+        part = _encode({"name": name, **_json_value_field(value)}) if len(value) < room else ""
         if not part or len(part) >= room:
             part = _encode({"name": name, "bytes": len(value)})
         if len(part) < free_bytes:
@@ -91,11 +91,11 @@ def describe_headers(headers: Sequence[Header], max_bytes: int) -> bytes:
     return f"[{','.join(parts)}]".encode()
 
 
-def _value_field(value: bytes) -> dict[str, str]:
-    return {"value": value.decode()} if is_text(value) else {"base64": base64.b64encode(value).decode()}
+def _json_value_field(value: bytes) -> dict[str, str]:
+    return {"value": value.decode()} if is_utf8(value) else {"base64": base64.b64encode(value).decode()}
 
 
-def is_text(value: bytes) -> bool:
+def is_utf8(value: bytes) -> bool:
     """Return whether `value` is valid UTF-8."""
     if value.isascii():
         return True

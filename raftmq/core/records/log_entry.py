@@ -107,7 +107,7 @@ class LogEntry:
         return len(self.row) + int.from_bytes(self.row[_PAYLOAD_LENGTH])
 
 
-def seal(
+def build_entry(
     *,
     previous_chain: bytes,
     index: LogIndex,
@@ -139,7 +139,7 @@ def seal(
         len(payload),
         payload_crc,
     )
-    chain = next_chain(previous_chain, fixed, inline)
+    chain = next_chain_hash(previous_chain, fixed, inline)
     body = fixed + chain + inline
     return LogEntry(
         index,
@@ -158,25 +158,25 @@ def seal(
     )
 
 
-def next_chain(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
+def next_chain_hash(previous_chain: bytes, fixed: bytes, inline: bytes) -> bytes:
     return blake2b(previous_chain + fixed + inline, digest_size=CHAIN_BYTES).digest()
 
 
-def chain_follows(previous_chain: bytes, entry: LogEntry) -> bool:
+def is_chain_hash_valid(previous_chain: bytes, entry: LogEntry) -> bool:
     """Verify the log's hash chain: return whether the chained checksum in `entry` follows from `previous_chain`, which
     is that of the previous entry.
 
     A placeholder follows any entry, and any entry follows it. A leader whose log ended with one has continued the chain
     from it, which a replica that still has the original accepts too.
     """
-    if next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain:
+    if next_chain_hash(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain:
         return True
-    return CHAIN_LOST in (previous_chain, entry.chain) or chain_proves(CHAIN_LOST, entry)
+    return CHAIN_LOST in (previous_chain, entry.chain) or is_proven_successor(CHAIN_LOST, entry)
 
 
-def chain_proves(previous_chain: bytes, entry: LogEntry) -> bool:
+def is_proven_successor(previous_chain: bytes, entry: LogEntry) -> bool:
     """Return whether `entry` was appended to the very log whose chain hash is `previous_chain`."""
-    return next_chain(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
+    return next_chain_hash(previous_chain, entry.row[: _FIXED.size], entry.inline) == entry.chain
 
 
 def without_chain_hash(entry: LogEntry) -> LogEntry:

@@ -1,7 +1,7 @@
 """Decides what becomes of a run of log entries of which the repair has found no copy. This module is pure.
 
 It is the only decision that may destroy acknowledged records, by replacing their entries with placeholders. The first
-row that applies gives the `Prospect`:
+row that applies gives the `RecoveryProspect`:
 
     a source could not be asked                                    UNREACHED
     a replica has entries there that cannot be proved to be these  UNDECIDED
@@ -26,7 +26,7 @@ from enum import Enum, auto
 from raftmq.common.frozen_dataclass import frozen
 
 
-class Prospect(Enum):
+class RecoveryProspect(Enum):
     """Whether missing entries may still come back."""
 
     UNREACHED = auto()
@@ -36,7 +36,7 @@ class Prospect(Enum):
     LOST = auto()
 
 
-class Permission(Enum):
+class ReplacementReason(Enum):
     """Why missing entries may be replaced with placeholders."""
 
     NO_RECORDS = auto()
@@ -73,25 +73,25 @@ class MissingRun:
         return self.indexes.start < self.trimmed_elsewhere_before
 
 
-def recovery_prospect(run: MissingRun) -> Prospect:
+def recovery_prospect(run: MissingRun) -> RecoveryProspect:
     if run.has_unreached_sources:
-        return Prospect.UNREACHED
+        return RecoveryProspect.UNREACHED
     if run.has_unproved_copies:
-        return Prospect.UNDECIDED
+        return RecoveryProspect.UNDECIDED
     if run.is_trimmed_elsewhere and run.readable:
-        return Prospect.TRIMMED_ELSEWHERE
-    return Prospect.LOST if run.is_applied else Prospect.UNAPPLIED
+        return RecoveryProspect.TRIMMED_ELSEWHERE
+    return RecoveryProspect.LOST if run.is_applied else RecoveryProspect.UNAPPLIED
 
 
-def permission_to_replace(run: MissingRun, named: range) -> Permission | None:
+def replacement_reason(run: MissingRun, named: range) -> ReplacementReason | None:
     """Return why `run` may be replaced, or None if it may not. An operator has given up the offsets in `named`."""
     if not run.is_applied:
         return None
-    is_lost = recovery_prospect(run) is Prospect.LOST
+    is_lost = recovery_prospect(run) is RecoveryProspect.LOST
     if not run.readable:
-        return Permission.NO_RECORDS if is_lost or run.indexes.stop <= run.raft_start else None
+        return ReplacementReason.NO_RECORDS if is_lost or run.indexes.stop <= run.raft_start else None
     if is_lost and named.start <= run.readable.start and run.readable.stop <= named.stop:
-        return Permission.GIVEN_UP
+        return ReplacementReason.GIVEN_UP
     if run.placeholders_elsewhere.issuperset(run.indexes):
-        return Permission.GIVEN_UP_ELSEWHERE
+        return ReplacementReason.GIVEN_UP_ELSEWHERE
     return None

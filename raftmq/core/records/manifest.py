@@ -107,8 +107,16 @@ class Manifest:
     """
 
     __slots__ = (
-        "_indexes", "_offsets", "_rows", "changed", "cluster_id", "marked_ms", "marked_offset", "next_index",
-        "next_offset", "object_bytes",
+        "_encoded_segments",
+        "_last_indexes",
+        "_next_offsets",
+        "changed",
+        "cluster_id",
+        "marked_ms",
+        "marked_offset",
+        "next_index",
+        "next_offset",
+        "object_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -123,48 +131,52 @@ class Manifest:
         self.next_offset = Offset(0)
         self.changed: dict[LogIndex, bytes | None] = {}
         """The changes that are not stored yet, by first index. None stands for a dropped row."""
-        self._rows: list[bytes] = []
-        self._indexes = array("Q")
+        self._encoded_segments: list[bytes] = []
+        self._last_indexes = array("Q")
         """The last index of each row."""
-        self._offsets = array("Q")
+        self._next_offsets = array("Q")
         """The next offset of each row."""
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._encoded_segments)
 
     @property
     def memory_bytes(self) -> int:
-        return len(self._rows) * (len(self._rows[-1]) + _ROW_OVERHEAD_BYTES) if self._rows else 0
+        return (
+            len(self._encoded_segments) * (len(self._encoded_segments[-1]) + _ROW_OVERHEAD_BYTES)
+            if self._encoded_segments
+            else 0
+        )
 
     # -- lookups -----------------------------------------------------------------------------------------------------
 
-    def after_offset(self, offset: int) -> Iterator[RemoteSegment]:
+    def segments_after_offset(self, offset: int) -> Iterator[RemoteSegment]:
         """Yield the segments that end after `offset`. The manifest must not change meanwhile."""
-        return self._from(bisect_right(self._offsets, offset))
+        return self._decode_segments_from(bisect_right(self._next_offsets, offset))
 
     def from_index(self, index: int) -> Iterator[RemoteSegment]:
         """Yield the segments that end at `index` or later. The manifest must not change meanwhile."""
-        return self._from(bisect_left(self._indexes, index))
+        return self._decode_segments_from(bisect_left(self._last_indexes, index))
 
-    def live_before(self, index: int, log_start: Offset, most: int) -> list[RemoteSegment]:
+    def live_segments_before(self, index: int, log_start: Offset, most: int) -> list[RemoteSegment]:
         """Return the last `most` of the live segments that end before `index`."""
-        end = bisect_left(self._indexes, index)
-        first = max(bisect_right(self._offsets, log_start), end - most)
-        return [RemoteSegment.decode(row) for row in self._rows[first:end]]
+        end = bisect_left(self._last_indexes, index)
+        first = max(bisect_right(self._next_offsets, log_start), end - most)
+        return [RemoteSegment.decode(row) for row in self._encoded_segments[first:end]]
 
     def segment_containing(self, offset: int) -> RemoteSegment | None:
-        segment = next(self.after_offset(offset), None)
+        segment = next(self.segments_after_offset(offset), None)
         return segment if segment is not None and segment.first_offset <= offset else None
 
-    def first_since(self, wall_ms: int) -> RemoteSegment | None:
+    def first_segment_since(self, wall_ms: int) -> RemoteSegment | None:
         """Return the first segment with an entry that was appended at `wall_ms` or later."""
-        at = bisect_left(self._rows, wall_ms, key=lambda row: RemoteSegment.decode(row).last_wall_ms)
-        return next(self._from(at), None)
+        at = bisect_left(self._encoded_segments, wall_ms, key=lambda row: RemoteSegment.decode(row).last_wall_ms)
+        return next(self._decode_segments_from(at), None)
 
     def covers_until(self, log_start: Offset, disk_start: Offset) -> bool:
         """Return whether the rows hold every readable record before `disk_start`."""
         return log_start >= disk_start or (
-            self.segment_containing(log_start) is not None and self._offsets[-1] >= disk_start
+            self.segment_containing(log_start) is not None and self._next_offsets[-1] >= disk_start
         )
 
     def is_garbage(self, first_index: int, name: str, raft_start: LogIndex) -> bool:
@@ -172,8 +184,8 @@ class Manifest:
         row = next(self.from_index(first_index), None)
         return first_index < self.end(raft_start) and (row is None or row.name != name)
 
-    def _from(self, position: int) -> Iterator[RemoteSegment]:
-        return (RemoteSegment.decode(self._rows[at]) for at in range(position, len(self._rows)))
+    def _decode_segments_from(self, position: int) -> Iterator[RemoteSegment]:
+        return (RemoteSegment.decode(self._encoded_segments[at]) for at in range(position, len(self._encoded_segments)))
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -181,7 +193,7 @@ class Manifest:
         """Return the lowest index at which a new segment may begin. Retention advances it too."""
         return max(self.next_index, raft_start)
 
-    def accepts(self, segment: RemoteSegment, log_start: Offset, raft_start: LogIndex) -> bool:
+    def can_append(self, segment: RemoteSegment, log_start: Offset, raft_start: LogIndex) -> bool:
         """Return whether `segment` is live and continues the manifest (rule 1)."""
         if segment.first_index < self.end(raft_start) or segment.next_offset <= log_start:
             return False
@@ -197,35 +209,35 @@ class Manifest:
 
     def can_expire(self, log_start: Offset, wall_ms: int, delay_ms: int) -> bool:
         """Return whether `expire` would drop or mark a row."""
-        if not self._rows or self._offsets[0] > log_start:
+        if not self._encoded_segments or self._next_offsets[0] > log_start:
             return False
-        return self._offsets[0] > self.marked_offset or wall_ms >= self.marked_ms + delay_ms
+        return self._next_offsets[0] > self.marked_offset or wall_ms >= self.marked_ms + delay_ms
 
     def expire(self, log_start: Offset, wall_ms: int, delay_ms: int) -> None:
         """Drop the marked rows once `delay_ms` have passed, and then mark the expired ones."""
         if not self.can_expire(log_start, wall_ms, delay_ms):
             return
-        marked = bisect_right(self._offsets, self.marked_offset)
-        self._drop(min(marked, DROPPED_MAX))
+        marked = bisect_right(self._next_offsets, self.marked_offset)
+        self._drop_oldest_segments(min(marked, DROPPED_MAX))
         if marked <= DROPPED_MAX:
             self.marked_offset = log_start
             self.marked_ms = wall_ms
 
     def reset(self) -> None:
-        self._drop(len(self._rows))
+        self._drop_oldest_segments(len(self._encoded_segments))
         self.load_header(storage_pb2.ManifestState())
 
-    def _drop(self, count: int) -> None:
-        for row in map(storage_pb2.RemoteSegment.FromString, self._rows[:count]):
+    def _drop_oldest_segments(self, count: int) -> None:
+        for row in map(storage_pb2.RemoteSegment.FromString, self._encoded_segments[:count]):
             self.changed[LogIndex(row.first_index)] = None
             self.object_bytes -= row.object_bytes
-        del self._rows[:count], self._indexes[:count], self._offsets[:count]
+        del self._encoded_segments[:count], self._last_indexes[:count], self._next_offsets[:count]
 
     def _append(self, segment: RemoteSegment, row: bytes) -> None:
         self.object_bytes += segment.object_bytes
-        self._rows.append(row)
-        self._indexes.append(segment.last_index)
-        self._offsets.append(segment.next_offset)
+        self._encoded_segments.append(row)
+        self._last_indexes.append(segment.last_index)
+        self._next_offsets.append(segment.next_offset)
 
     # -- storage -----------------------------------------------------------------------------------------------------
 
@@ -249,20 +261,20 @@ class Manifest:
     def load(self, key: bytes, row: bytes) -> None:
         """Restore the next row, after the header. Raises ValueError or DecodeError."""
         segment = RemoteSegment.decode(row).validate()
-        follows = not self._rows or (
-            self._indexes[-1] < segment.first_index and self._offsets[-1] <= segment.first_offset
+        follows = not self._encoded_segments or (
+            self._last_indexes[-1] < segment.first_index and self._next_offsets[-1] <= segment.first_offset
         )
         if key != _KEY.pack(segment.first_index) or not follows or segment.last_index >= self.next_index:
             raise ValueError(f"the remote segment {segment.name} is out of place in the manifest")
         self._append(segment, row)
 
-    def take_rows(self) -> list[tuple[bytes, bytes | None]]:
+    def take_changed_rows(self) -> list[tuple[bytes, bytes | None]]:
         changed = self.changed
         self.changed = {}
         return [(_KEY.pack(index), changed[index]) for index in sorted(changed)]
 
     def rows(self) -> list[tuple[bytes, bytes]]:
-        return [(_KEY.pack(_first_index(row)), row) for row in self._rows]
+        return [(_KEY.pack(_first_index(row)), row) for row in self._encoded_segments]
 
 
 def _first_index(row: bytes) -> LogIndex:

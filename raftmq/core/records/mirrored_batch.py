@@ -23,8 +23,8 @@ from raftmq.core.records.batch import (
     MIRRORED_VERSION,
     CheckedBatch,
     check_batch,
+    decode_record_set,
     gap_batch,
-    open_record_set,
 )
 from raftmq.core.records.column_decoder import decode_offset_deltas
 from raftmq.errors import InvalidArgument
@@ -88,7 +88,7 @@ def _checked_header(batch: types_pb2.RecordBatch, span: int, max_batch_bytes: in
     header = types_pb2.BatchHeader.FromString(check_batch(plain, max_batch_bytes=max_batch_bytes).header_bytes)
     if is_sparse:
         header.flags = FLAG_SPARSE
-        deltas = decode_offset_deltas(*open_record_set(header, batch.records))
+        deltas = decode_offset_deltas(*decode_record_set(header, batch.records))
         if len(deltas) != header.count or deltas[-1] != span - 1 or deltas != sorted(set(deltas)):
             raise InvalidArgument(
                 f"in a batch with offset gaps, every record needs an offset delta, and they must ascend to {span - 1}",
@@ -97,7 +97,7 @@ def _checked_header(batch: types_pb2.RecordBatch, span: int, max_batch_bytes: in
     return header
 
 
-def fits_entry(header: types_pb2.BatchHeader, version: int, count: int) -> bool:
+def header_matches_entry(header: types_pb2.BatchHeader, version: int, count: int) -> bool:
     """Return whether a stored batch header agrees with the version and the offset count of its log entry."""
     if version != MIRRORED_VERSION:
         return header.count == count

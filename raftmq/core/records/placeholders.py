@@ -13,7 +13,7 @@ from __future__ import annotations
 from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import MIRRORED_VERSION, gap_batch
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal, without_chain_hash
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry, without_chain_hash
 
 LOST_ID = "lost"
 """The message id in the header of a placeholder's batch. No other gap batch has a message id."""
@@ -32,7 +32,7 @@ def placeholder(index: int, term: Term, offsets: range, log_tick: int, wall_ms: 
         version = MIRRORED_VERSION
         inline = gap.header.SerializeToString()
         payload = gap.records
-    sealed = seal(
+    sealed = build_entry(
         previous_chain=CHAIN_START,
         index=LogIndex(index),
         term=term,

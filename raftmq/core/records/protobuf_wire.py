@@ -78,8 +78,8 @@ def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0)
     """Encode a record without headers as an element of a ``RecordSet``. `timestamp_ms` must not be negative."""
     if timestamp_ms == 0 and value is not None:
         if key is None:
-            return _before_value(len(value)) + value
-        before_key, before_value = _around_key(len(key), len(value))
+            return _keyless_record_prefix(len(value)) + value
+        before_key, before_value = _framing_around_key(len(key), len(value))
         return before_key + key + before_value + value
     return encode_with_headers(key, value, b"", timestamp_ms)
 
@@ -93,8 +93,8 @@ def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, 
         body = rest if key is None else _KEY + varint(len(key)) + key + rest
         return _RECORDS + varint(len(body)) + body
     if key is None:
-        return b"".join((_before_value(len(value), len(rest)), value, rest))
-    before_key, before_value = _around_key(len(key), len(value), len(rest))
+        return b"".join((_keyless_record_prefix(len(value), len(rest)), value, rest))
+    before_key, before_value = _framing_around_key(len(key), len(value), len(rest))
     return b"".join((before_key, key, before_value, value, rest))
 
 
@@ -110,14 +110,14 @@ def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
         for name, value in headers:
             if type(value) is not bytes:
                 return None
-            parts += _before_header_value(name, len(value)), value
+            parts += _header_value_prefix(name, len(value)), value
     except (AttributeError, TypeError, ValueError):
         return None
     return b"".join(parts)
 
 
 @lru_cache(maxsize=4096)
-def _before_header_value(name: str, size: int) -> bytes:
+def _header_value_prefix(name: str, size: int) -> bytes:
     """Encode the part of a header before its value. It is cached, as names and sizes repeat. Raises ValueError."""
     text = name.encode()
     if not 1 <= len(text) <= HEADER_NAME_BYTES_MAX or size > HEADER_VALUE_BYTES_MAX:
@@ -131,21 +131,21 @@ def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> byt
     if keys.count(None) < len(keys):
         return b"".join([encode_record(key, value) for key, value in zip(keys, values, strict=True)])
     if len(set(map(len, values))) == 1:  # values of equal size, a common case, share one prefix
-        beginning = _before_value(len(values[0]))
+        beginning = _keyless_record_prefix(len(values[0]))
         return beginning + beginning.join(values)
-    return b"".join([_before_value(len(value)) + value for value in values])
+    return b"".join([_keyless_record_prefix(len(value)) + value for value in values])
 
 
 @lru_cache(maxsize=4096)
 def encoded_size(key_size: int | None, value_size: int) -> int:
     """Return the encoded size of a record without headers or a timestamp. `key_size` is None if it has no key."""
     if key_size is None:
-        return len(_before_value(value_size)) + value_size
-    return sum(map(len, _around_key(key_size, value_size))) + key_size + value_size
+        return len(_keyless_record_prefix(value_size)) + value_size
+    return sum(map(len, _framing_around_key(key_size, value_size))) + key_size + value_size
 
 
 @lru_cache(maxsize=4096)
-def _before_value(size: int, behind: int = 0) -> bytes:
+def _keyless_record_prefix(size: int, behind: int = 0) -> bytes:
     """Return the protobuf tags and lengths that precede the value of a record without a key. `size` is the size of the
     value, and `behind` is that of the fields after it.
     """
@@ -154,7 +154,7 @@ def _before_value(size: int, behind: int = 0) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes, bytes]:
+def _framing_around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes, bytes]:
     """Return the protobuf tags and lengths that go before a record's key, and those between its key and its value.
     `behind` is the size of the fields after the value.
     """
@@ -297,7 +297,7 @@ def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: 
             at += 1
             if size >= _MORE:
                 size, at = _read_varint(data, at - 1)
-            left = _count_within(data, at, at + size, fields.get(tag >> 3), left)
+            left = _count_nested_fields(data, at, at + size, fields.get(tag >> 3), left)
             at += size
         elif kind == _VARINT:
             _, at = _read_varint(data, at)
@@ -309,7 +309,7 @@ def _count_fields(data: bytes, at: int, end: int, descriptor: Descriptor, left: 
     return left
 
 
-def _count_within(data: bytes, at: int, end: int, field: Field | None, left: int) -> int:
+def _count_nested_fields(data: bytes, at: int, end: int, field: Field | None, left: int) -> int:
     """Count the nested fields or packed numbers inside one length-delimited protobuf field, and return the remaining
     field budget, `left`, minus that count.
     """
@@ -332,18 +332,21 @@ def _fields(descriptor: Descriptor) -> dict[int, Field]:
     return {
         field.number: (
             field.name,
-            field.message_type if field.message_type is not None and _has_lists(field.message_type, ()) else None,
+            field.message_type
+            if field.message_type is not None and _has_unbounded_fields(field.message_type, ())
+            else None,
             field.is_repeated and field.type in _NUMBERS,
         )
         for field in descriptor.fields
     }
 
 
-def _has_lists(descriptor: Descriptor, above: tuple[Descriptor, ...]) -> bool:
+def _has_unbounded_fields(descriptor: Descriptor, above: tuple[Descriptor, ...]) -> bool:
     """Return whether a protobuf message type can have any number of fields, because it has a repeated field at some
     depth or is recursive. `above` lists the enclosing types.
     """
     return descriptor in above or any(
-        field.is_repeated or (field.message_type is not None and _has_lists(field.message_type, (*above, descriptor)))
+        field.is_repeated
+        or (field.message_type is not None and _has_unbounded_fields(field.message_type, (*above, descriptor)))
         for field in descriptor.fields
     )

@@ -144,9 +144,10 @@ class StateMachine:
     """The state that a replica derives from its applied log. It does no I/O and is not thread-safe.
 
     This class is all that a replica knows of its state machine. The replica passes it each committed entry (`apply`),
-    stores what has changed (`take_rows`), and loads that again (`load`). In return, the state machine says which
-    entries may leave the log: those before `raft_start` are deleted, and those before `compaction_target` move into the
-    compacted segment. Records that are still readable then have to be in that segment, or `offloaded_manifest`.
+    stores what has changed (`take_changed_rows`), and loads that again (`load`). In return, the state machine says
+    which entries may leave the log: those before `raft_start` are deleted, and those before `compaction_target` move
+    into the compacted segment. Records that are still readable then have to be in that segment, or
+    `offloaded_manifest`.
     """
 
     compaction_target: CompactionTarget | None = None
@@ -167,7 +168,7 @@ class StateMachine:
         """Whether the last entry was expensive, or has left work behind. The caller should then let other tasks run,
         and call `run_deferred_work` until this is false. That is optional: the next entry first does whatever is left.
         """
-        self._loaded: list[tuple[StateKind, bytes, bytes]] = []
+        self._loaded_rows: list[tuple[StateKind, bytes, bytes]] = []
 
     @property
     def last_stable_offset(self) -> Offset:
@@ -188,7 +189,7 @@ class StateMachine:
         """Apply the next committed entry, and return the result for its proposer. Raises PoisonEntry."""
         raise NotImplementedError
 
-    def take_rows(self) -> Sequence[tuple[StateKind, bytes, bytes | None]]:
+    def take_changed_rows(self) -> Sequence[tuple[StateKind, bytes, bytes | None]]:
         """Return the rows that have changed since the last call. They must be written atomically."""
         raise NotImplementedError
 
@@ -199,7 +200,7 @@ class StateMachine:
     def log_begins(self, offset: Offset) -> None:
         """Record that compaction has moved the start of this replica's log to `offset`."""
 
-    def _check_next(self, entry: LogEntry) -> None:
+    def _check_next_entry(self, entry: LogEntry) -> None:
         """Raise PoisonEntry if no kind of state machine may apply `entry` next. Every ``apply`` begins with this."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.is_placeholder:
@@ -215,9 +216,9 @@ class StateMachine:
         """Do a slice of the work that the last entry has left, and update `is_busy`. No row depends on that work."""
         self.is_busy = False
 
-    def take_ranges(self) -> list[KeyRange]:
-        """Return large ranges of rows that were deleted, which the next ``take_rows`` then leaves out. They must be
-        written atomically with its rows, and before them. A caller that never asks gets each deletion as a row.
+    def take_deleted_ranges(self) -> list[KeyRange]:
+        """Return large ranges of rows that were deleted, which the next ``take_changed_rows`` then leaves out. They
+        must be written atomically with its rows, and before them. A caller that never asks gets each deletion as a row.
         """
         return []
 
@@ -249,11 +250,11 @@ class StateMachine:
         return b""
 
     def _load(self, rows: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        self._loaded += rows
+        self._loaded_rows += rows
 
     def _finish_loading(self) -> Iterable[None]:
-        rows = self._loaded
-        self._loaded = []
+        rows = self._loaded_rows
+        self._loaded_rows = []
         self._restore(rows)
         return ()
 
@@ -284,13 +285,13 @@ def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
     except DecodeError:
         raise ValueError(f"the {len(body)} bytes are not a valid {message_class.DESCRIPTOR.name} message") from None
     size = message.ByteSize()
-    message.DiscardUnknownFields()  # This searches nested messages much faster than `unknown_field`.
+    message.DiscardUnknownFields()  # This searches nested messages much faster than `first_unknown_field`.
     if message.ByteSize() != size:
-        raise ValueError(f"{unknown_field(message_class.FromString(body))} is not known to this version")
+        raise ValueError(f"{first_unknown_field(message_class.FromString(body))} is not known to this version")
     return message
 
 
-def unknown_field(message: Message) -> str | None:
+def first_unknown_field(message: Message) -> str | None:
     """Return the name of the first unknown field in `message` or in a message nested in it."""
     unknown_fields = UnknownFieldSet(message)
     if len(unknown_fields):
@@ -299,7 +300,7 @@ def unknown_field(message: Message) -> str | None:
         if descriptor.message_type is None:
             continue
         for inner in value if descriptor.is_repeated else (value,):
-            unknown = unknown_field(inner)
+            unknown = first_unknown_field(inner)
             if unknown is not None:
                 return unknown
     return None

@@ -40,7 +40,7 @@ def frame_layout(frame: bytes) -> tuple[int, bool]:
 
 
 def decompress(frame: bytes, raw_size: int, window_max: int) -> bytes:
-    decompressor = zstd.ZstdDecompressor(options=_options(window_max))
+    decompressor = zstd.ZstdDecompressor(options=_decompression_options(window_max))
     raw = bytes(decompressor.decompress(frame, raw_size + 1))
     if len(raw) > raw_size or not decompressor.eof or decompressor.unused_data:
         raise Error("the frame is too large, is truncated or is followed by extra bytes")
@@ -48,8 +48,8 @@ def decompress(frame: bytes, raw_size: int, window_max: int) -> bytes:
 
 
 def decompress_start(data: bytes, size_max: int, window_max: int) -> bytes:
-    return bytes(zstd.ZstdDecompressor(options=_options(window_max)).decompress(data, size_max))
+    return bytes(zstd.ZstdDecompressor(options=_decompression_options(window_max)).decompress(data, size_max))
 
 
-def _options(window_max: int) -> dict[int, int]:
+def _decompression_options(window_max: int) -> dict[int, int]:
     return {zstd.DecompressionParameter.window_log_max: window_max.bit_length() - 1}

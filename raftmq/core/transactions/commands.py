@@ -12,7 +12,7 @@ from typing import Any
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
+from raftmq.core.consumer_groups.commands import topic_partition_from_proto, topic_partition_to_proto
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2, transactions_pb2
@@ -23,7 +23,7 @@ NUMBERED_VERSION = 2
 
 
 @frozen
-class TakeOver:
+class TakeOverId:
     """Assigns a transactional id to a producer that starts or restarts, which fences the previous producer."""
 
     timeout_ms: int
@@ -62,7 +62,7 @@ class Abort:
 
 
 @frozen
-class Finish:
+class MarkComplete:
     """Records that a transaction is complete: all its partitions and consumer groups have applied the commit
     or abort.
     """
@@ -73,7 +73,7 @@ class Finish:
 
 
 @frozen
-class Forget:
+class ExpireId:
     """Expires a transactional id, unless it has an unfinished transaction or was used after `unused_since`, which is a
     time on the log's monotonic clock.
     """
@@ -81,11 +81,11 @@ class Forget:
     unused_since: int
 
 
-Change = TakeOver | Enlist | End | Abort | Finish | Forget
+Change = TakeOverId | Enlist | End | Abort | MarkComplete | ExpireId
 
 
 @frozen
-class Trim:
+class TrimLog:
     """Allows the Raft log entries before the index `raft_start` to be deleted, since the persisted state
     covers them.
     """
@@ -100,32 +100,32 @@ class Changes:
     changes: tuple[tuple[str, Change], ...]
 
 
-TransactionsCommand = Trim | Changes
+TransactionsCommand = TrimLog | Changes
 
 _CLASSES: dict[str, type[Change]] = {
-    "begin": TakeOver, "enlist": Enlist, "end": End, "abort": Abort, "finish": Finish, "forget": Forget,
+    "begin": TakeOverId, "enlist": Enlist, "end": End, "abort": Abort, "finish": MarkComplete, "forget": ExpireId,
 }  # fmt: skip
 """The change classes, keyed by their fields in ``TransactionChange``."""
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 
-def version_of(command: TransactionsCommand) -> int:
+def format_version_of(command: TransactionsCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     changes = command.changes if isinstance(command, Changes) else ()
-    return NUMBERED_VERSION if any(_is_numbered(change) for _, change in changes) else VERSION
+    return NUMBERED_VERSION if any(_has_marker_number(change) for _, change in changes) else VERSION
 
 
-def _is_numbered(change: Change) -> bool:
-    return (isinstance(change, End) and change.numbered) or (isinstance(change, Finish) and change.number > 0)
+def _has_marker_number(change: Change) -> bool:
+    return (isinstance(change, End) and change.numbered) or (isinstance(change, MarkComplete) and change.number > 0)
 
 
 def encode(command: TransactionsCommand) -> bytes:
     match command:
-        case Trim(raft_start):
+        case TrimLog(raft_start):
             message = transactions_pb2.TransactionsCommand(trim=storage_pb2.TrimCommand(raft_start=raft_start))
         case Changes(changes):
             message = transactions_pb2.TransactionsCommand(changes=transactions_pb2.TransactionChanges())
-            message.changes.changes.extend(_to_proto(name, change) for name, change in changes)
+            message.changes.changes.extend(_change_to_proto(name, change) for name, change in changes)
     return message.SerializeToString()
 
 
@@ -139,9 +139,9 @@ def decode(body: bytes, version: int) -> TransactionsCommand:
         command = _read(parse_strictly(transactions_pb2.TransactionsCommand, body))
     except ValueError as error:
         raise PoisonEntry(f"a command that cannot be read: {error}") from None
-    if version != version_of(command):
+    if version != format_version_of(command):
         raise PoisonEntry(
-            f"a command whose content requires version {version_of(command)}, but whose header says {version}"
+            f"a command whose content requires version {format_version_of(command)}, but whose header says {version}"
         )
     return command
 
@@ -150,26 +150,26 @@ def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
     """Convert a message to its command. Raises ValueError if it is invalid."""
     match message.WhichOneof("command"):
         case "trim":
-            return Trim(LogIndex(message.trim.raft_start))
+            return TrimLog(LogIndex(message.trim.raft_start))
         case "changes":
-            return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
+            return Changes(tuple((change.id, _change_from_proto(change)) for change in message.changes.changes))
         case _:
             raise ValueError("a transaction command has no content")
 
 
-def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
+def _change_to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
     content: Any = to_fields(change)
     if isinstance(change, Enlist):
-        content["partitions"] = [key_to_proto(key) for key in change.partitions]
+        content["partitions"] = [topic_partition_to_proto(key) for key in change.partitions]
     return transactions_pb2.TransactionChange(id=name, **{_FIELDS[type(change)]: content})
 
 
-def _from_proto(message: transactions_pb2.TransactionChange) -> Change:
+def _change_from_proto(message: transactions_pb2.TransactionChange) -> Change:
     name = message.WhichOneof("change")
     if name is None or not message.id:
         raise ValueError("a transaction command contains a change without content or without a transactional id")
     content = getattr(message, name)
     if name == "enlist":
-        partitions = tuple(key_from_proto(key) for key in content.partitions)
+        partitions = tuple(topic_partition_from_proto(key) for key in content.partitions)
         return from_message(Enlist, content, partitions=partitions)
     return from_message(_CLASSES[name], content)

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftmq.common.ids import LogIndex, ProducerId, WallMs
-from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
+from raftmq.core.consumer_groups.commands import topic_partition_from_proto, topic_partition_to_proto
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison_entry_error
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.commands import Change
-from raftmq.core.transactions.transaction import End, Moment, State, Transaction
+from raftmq.core.transactions.transaction import End, EntryTimestamps, State, Transaction
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTransaction
 from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
@@ -47,7 +47,7 @@ class TransactionsMachine(StateMachine):
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
         for kind, key, value in stored:
             if kind is StateKind.TRANSACTION:
-                self._put(key.decode(), _decode(value))
+                self._put(key.decode(), _decode_transaction(value))
                 continue
             assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of transactions: {kind!r} {key!r}"
             applied = parse_strictly(storage_pb2.AppliedRow, value)
@@ -57,7 +57,7 @@ class TransactionsMachine(StateMachine):
         assert self.applied_index > 0 or not self.transactions, "transactions without an applied row"
         self._dirty.clear()
 
-    def take_rows(self) -> list[StateRow]:
+    def take_changed_rows(self) -> list[StateRow]:
         """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
         must be written to disk atomically.
         """
@@ -67,7 +67,7 @@ class TransactionsMachine(StateMachine):
         taken: list[StateRow] = [self._applied_row()]
         for name, key in sorted((name, name.encode()) for name in self._dirty):
             current = self.transactions.get(name)
-            taken.append((StateKind.TRANSACTION, key, None if current is None else _encode(current)))
+            taken.append((StateKind.TRANSACTION, key, None if current is None else _encode_transaction(current)))
         self._dirty.clear()
         return taken
 
@@ -76,7 +76,10 @@ class TransactionsMachine(StateMachine):
         this state from them.
         """
         rows = sorted((name.encode(), stored) for name, stored in self.transactions.items())
-        return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(stored)) for key, stored in rows)]
+        return [
+            self._applied_row(),
+            *((StateKind.TRANSACTION, key, _encode_transaction(stored)) for key, stored in rows),
+        ]
 
     def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
         applied = storage_pb2.AppliedRow(
@@ -90,7 +93,7 @@ class TransactionsMachine(StateMachine):
         """Apply a committed entry and return the result of each transaction change in it. If it raises PoisonEntry,
         nothing changed.
         """
-        self._check_next(entry)
+        self._check_next_entry(entry)
         if entry.kind is EntryKind.DATA or entry.base_offset:
             raise poison_entry_error(entry, "holds records, which are not allowed in a transaction coordinator's log")
         command = None
@@ -101,18 +104,18 @@ class TransactionsMachine(StateMachine):
                 raise poison_entry_error(entry, f"holds {error}") from None
         # Nothing below can fail.
         results: list[Result] = []
-        now = Moment(entry.log_tick, entry.wall_ms)
+        now = EntryTimestamps(entry.log_tick, entry.wall_ms)
         match command:
-            case commands.Trim(index):
+            case commands.TrimLog(index):
                 self.raft_start = max(self.raft_start, min(index, entry.index))
             case commands.Changes(changes):
-                results = [self._change(name, change, now) for name, change in changes]
+                results = [self._apply_change(name, change, now) for name, change in changes]
         self.applied_index = entry.index
         self.log_tick = entry.log_tick
         self.wall_ms = WallMs(entry.wall_ms)
         return results
 
-    def decide(self, name: str, change: Change, now: Moment) -> Transaction | None:
+    def decide(self, name: str, change: Change, now: EntryTimestamps) -> Transaction | None:
         """Return the state of a transactional id after `change`, without applying it, or None if the id would be
         dropped.
 
@@ -120,7 +123,7 @@ class TransactionsMachine(StateMachine):
         """
         current = self.transactions.get(name)
         match change:
-            case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
+            case commands.TakeOverId(timeout_ms, new_id, producer_id, epoch):
                 if current is None and len(self.transactions) >= IDS_MAX:
                     raise PreconditionFailed(
                         f"the transaction coordinator has reached the limit of {IDS_MAX} transactional ids", field="id"
@@ -128,7 +131,7 @@ class TransactionsMachine(StateMachine):
                 return transaction.take_over(
                     current, (producer_id, epoch) if producer_id else None, new_id, timeout_ms, now
                 )
-            case commands.Forget(unused_since):
+            case commands.ExpireId(unused_since):
                 is_over = current is not None and current.state not in (State.OPEN, State.COMMITTING, State.ABORTING)
                 return None if current is None or (is_over and current.used_tick <= unused_since) else current
         if current is None:
@@ -137,18 +140,18 @@ class TransactionsMachine(StateMachine):
             case commands.Enlist(producer_id, epoch, partitions, groups):
                 return transaction.enlist(current, producer_id, epoch, partitions, groups, now)
             case commands.End(producer_id, epoch, commit, new_id, keep_epoch, numbered):
-                number = transaction.next_number(current, may_begin=numbered) if keep_epoch else 0
+                number = transaction.next_marker_number(current, may_begin=numbered) if keep_epoch else 0
                 asked = End(ProducerId(producer_id), epoch, commit, epoch, number)
                 return transaction.end(current, asked, new_id, now, keep_epoch=keep_epoch)
             case commands.Abort(new_id, producer_id, epoch):
                 is_meant = not producer_id or current.is_of(producer_id, epoch)
                 return transaction.abort(current, new_id, now) if is_meant else current
-            case commands.Finish(producer_id, epoch, number):
+            case commands.MarkComplete(producer_id, epoch, number):
                 last = current.ended
-                is_last = last is not None and last.is_of(producer_id, epoch) and last.number == number
+                is_last = last is not None and last.belongs_to(producer_id, epoch) and last.number == number
                 return transaction.finish(current, last, now) if last is not None and is_last else current
 
-    def _change(self, name: str, change: Change, now: Moment) -> Result:
+    def _apply_change(self, name: str, change: Change, now: EntryTimestamps) -> Result:
         """Apply one change to a transactional id. A rejected change leaves the state as it was."""
         try:
             after = self.decide(name, change, now)
@@ -170,13 +173,13 @@ class TransactionsMachine(StateMachine):
             self.unsettled.pop(name, None)
 
 
-def _encode(stored: Transaction) -> bytes:
+def _encode_transaction(stored: Transaction) -> bytes:
     row = transactions_pb2.TransactionRow(
         producer_id=stored.producer_id,
         producer_epoch=stored.epoch,
         state=stored.state,
         timeout_ms=stored.timeout_ms,
-        partitions=[key_to_proto(key) for key in sorted(stored.partitions)],
+        partitions=[topic_partition_to_proto(key) for key in sorted(stored.partitions)],
         groups=sorted(stored.groups),
         started_tick=stored.started_tick,
         started_ms=stored.started_ms,
@@ -191,7 +194,7 @@ def _encode(stored: Transaction) -> bytes:
     return row.SerializeToString()
 
 
-def _decode(value: bytes) -> Transaction:
+def _decode_transaction(value: bytes) -> Transaction:
     """Decode the persisted state of a transactional id. Raises ValueError if it is invalid."""
     row = parse_strictly(transactions_pb2.TransactionRow, value)
     ended = None
@@ -203,7 +206,7 @@ def _decode(value: bytes) -> Transaction:
         row.producer_epoch,
         row.timeout_ms,
         State(row.state),
-        frozenset(map(key_from_proto, row.partitions)),
+        frozenset(map(topic_partition_from_proto, row.partitions)),
         frozenset(row.groups),
         row.started_tick,
         row.started_ms,

@@ -52,7 +52,7 @@ class State(IntEnum):
         return self in (State.COMMITTING, State.ABORTING)
 
 
-class Moment(NamedTuple):
+class EntryTimestamps(NamedTuple):
     """The timestamps of the log entry that changes a transaction's state."""
 
     log_tick: int
@@ -79,7 +79,7 @@ class End:
     number and ends nothing.
     """
 
-    def is_of(self, producer_id: int, epoch: int) -> bool:
+    def belongs_to(self, producer_id: int, epoch: int) -> bool:
         return (self.producer_id, self.epoch) == (producer_id, epoch)
 
 
@@ -110,7 +110,11 @@ class Transaction:
 
 
 def take_over(
-    current: Transaction | None, expected: tuple[int, int] | None, new_id: ProducerId, timeout_ms: int, now: Moment
+    current: Transaction | None,
+    expected: tuple[int, int] | None,
+    new_id: ProducerId,
+    timeout_ms: int,
+    now: EntryTimestamps,
 ) -> Transaction:
     """Assign the transactional id to a producer that starts or restarts.
 
@@ -129,7 +133,7 @@ def take_over(
             )
         return Transaction(new_id, 0, timeout_ms, used_tick=now.log_tick)
     last = current.ended
-    goes_on = expected is not None and last is not None and last.is_of(*expected)
+    goes_on = expected is not None and last is not None and last.belongs_to(*expected)
     if current.state is State.EMPTY and goes_on:
         return current  # a retry after a lost response
     if expected is not None and not goes_on and not current.is_of(*expected):
@@ -153,12 +157,12 @@ def enlist(
     epoch: int,
     partitions: Iterable[TopicPartition],
     groups: Iterable[str],
-    now: Moment,
+    now: EntryTimestamps,
 ) -> Transaction:
     """Add partitions and consumer groups to the producer's transaction, and open the transaction if it is not
     open yet.
     """
-    expect_user(current, producer_id, epoch)
+    expect_current_producer(current, producer_id, epoch)
     if current.state.is_ending:
         raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     if current.state is not State.OPEN:
@@ -175,28 +179,30 @@ def enlist(
     return replace(current, partitions=partitions, groups=groups, used_tick=now.log_tick)
 
 
-def end(current: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
+def end(
+    current: Transaction, asked: End, new_id: ProducerId, now: EntryTimestamps, *, keep_epoch: bool = False
+) -> Transaction:
     """Commit or abort the producer's transaction as `asked` requests, and return the new state of the transactional id.
-    `asked.epoch_after` is ignored, and `asked.number` must be the result of ``next_number`` or 0.
+    `asked.epoch_after` is ignored, and `asked.number` must be the result of ``next_marker_number`` or 0.
 
     Repeating the same end changes nothing. The opposite end is rejected, because the outcome is decided. Raises
     NotReady while the previous transaction is still ending.
     """
     last = current.ended
     if not current.is_of(asked.producer_id, asked.epoch) or current.state is not State.OPEN:
-        if last is not None and last.is_of(asked.producer_id, asked.epoch):
+        if last is not None and last.belongs_to(asked.producer_id, asked.epoch):
             if last.commit == asked.commit:
                 return current
             if last.commit:
                 raise PreconditionFailed("the transaction was committed, so it cannot be aborted", field="transaction")
             raise TransactionAborted("the transaction timed out or was aborted by another request", field="transaction")
-        expect_user(current, asked.producer_id, asked.epoch)
+        expect_current_producer(current, asked.producer_id, asked.epoch)
         if current.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
             raise NotReady("the previous transaction is still being committed or aborted", retry_after_ms=RETRY_MS)
     return _with_decision(current, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
 
 
-def next_number(transaction: Transaction, *, may_begin: bool) -> int:
+def next_marker_number(transaction: Transaction, *, may_begin: bool) -> int:
     """Return the sequence number of the producer's next transaction marker, or 0 if markers are not numbered yet. The
     number distinguishes consecutive transactions that share a producer epoch.
 
@@ -204,16 +210,16 @@ def next_number(transaction: Transaction, *, may_begin: bool) -> int:
     all later ones get one too, because the next coordinator may not have learned the cluster version yet.
     """
     last = transaction.ended
-    before = last.number if last is not None and last.is_of(transaction.producer_id, transaction.epoch) else 0
+    before = last.number if last is not None and last.belongs_to(transaction.producer_id, transaction.epoch) else 0
     return before + 1 if before or may_begin else 0
 
 
-def abort(current: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
+def abort(current: Transaction, new_id: ProducerId, now: EntryTimestamps) -> Transaction:
     """Abort the open transaction and fence its producer. Nothing changes if none is open."""
     return _with_decision(current, False, new_id, now, keep_epoch=False) if current.state is State.OPEN else current
 
 
-def finish(current: Transaction, last: End, now: Moment) -> Transaction:
+def finish(current: Transaction, last: End, now: EntryTimestamps) -> Transaction:
     """Record that all participants have applied the commit or abort `last`. Repeating this changes nothing."""
     if current.ended != last or not current.state.is_ending:
         return current
@@ -221,7 +227,7 @@ def finish(current: Transaction, last: End, now: Moment) -> Transaction:
     return replace(current, state=state, partitions=frozenset(), groups=frozenset(), used_tick=now.log_tick)
 
 
-def expect_user(transaction: Transaction, producer_id: int, epoch: int) -> None:
+def expect_current_producer(transaction: Transaction, producer_id: int, epoch: int) -> None:
     """Raise FencedProducer unless this producer id and epoch currently own the transactional id."""
     if not transaction.is_of(producer_id, epoch):
         raise FencedProducer(
@@ -231,7 +237,7 @@ def expect_user(transaction: Transaction, producer_id: int, epoch: int) -> None:
 
 
 def _with_decision(
-    current: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool, number: int = 0
+    current: Transaction, commit: bool, new_id: ProducerId, now: EntryTimestamps, *, keep_epoch: bool, number: int = 0
 ) -> Transaction:
     is_empty = current.state is not State.OPEN
     if is_empty:

@@ -15,7 +15,7 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
+from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, is_chain_hash_valid
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.core.state_machine_factory import AnyMachine, LogMachine, new_machine
 from raftmq.node.backup.file_format import (
@@ -46,7 +46,7 @@ METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
 """The storage generation (the id of a replica's copy on disk) to which a restore writes the metadata."""
 
 
-class MetadataLog:
+class MetadataReplayer:
     """Rebuilds the cluster metadata by replaying the parts of a backup's metadata file.
 
     If the cluster had truncated its metadata log or lost an entry of it, the file starts with a snapshot: head, state,
@@ -94,14 +94,14 @@ class MetadataLog:
         else:
             snapshot.accept_part(part)
         if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
-            snapshot.take_end(self._snapshot_end)
+            snapshot.accept_end_part(self._snapshot_end)
             assert isinstance(snapshot.machine, MetadataMachine)
             self._machine, self.end = snapshot.machine, snapshot.end
 
     def _replay(self, entries: Iterable[LogEntry]) -> None:
         for entry in entries:
             chain = CHAIN_START if self.end is None else self.end.chain
-            if entry.index != self.next_index or not chain_follows(chain, entry):
+            if entry.index != self.next_index or not is_chain_hash_valid(chain, entry):
                 raise CorruptEntry(f"entry {entry.index} does not follow from the previous entry of the metadata log")
             if entry.is_placeholder:
                 raise CorruptEntry(f"entry {entry.index} was lost, and the backup has no state that includes it")
@@ -134,7 +134,7 @@ class Backup:
 
     directory: Path
     manifest: Manifest
-    metadata: MetadataLog
+    metadata: MetadataReplayer
     partitions: tuple[PartitionContents, ...]
     """The partitions, sorted by topic id and partition number."""
     missing: tuple[MissingPartition, ...]
@@ -147,7 +147,9 @@ class Backup:
     def ends(self) -> dict[TopicPartition, Offset]:
         """Return the next offset of every user partition."""
         ends = {
-            held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS
+            held.key: _read_end_offset(self.directory, held)
+            for held in self.partitions
+            if held.topic.kind is TopicKind.RECORDS
         }
         return ends | {
             TopicPartition(self.metadata.image.topics[missing.topic].topic_id, PartitionId(missing.partition)): Offset(
@@ -169,7 +171,7 @@ def open_backup(directory: Path, topics: Container[str] | None = None) -> Backup
     files = {GroupId(file.group): file for file in manifest.files}
     if not manifest.files or manifest.files[0].group != CONTROLLER_GROUP:
         raise DamagedBackup("the backup's manifest lists no metadata file")
-    metadata = MetadataLog()
+    metadata = MetadataReplayer()
     try:
         for part in read_parts(directory, manifest.files[0]):
             metadata.apply_part(part)
@@ -207,15 +209,15 @@ def open_backup(directory: Path, topics: Container[str] | None = None) -> Backup
     return Backup(directory, manifest, metadata, tuple(held), tuple(missing), tuple(left_out), tuple(excluded))
 
 
-class PartitionParts:
+class PartitionFileReader:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
     def __init__(self, directory: Path, held: PartitionContents, generation: Generation) -> None:
         self._directory = directory
-        self._held = held
+        self._contents = held
         self._name = held.name
         self._parts = read_parts(directory, held.file)
-        self._state: list[SnapshotState] = []
+        self._state_parts: list[SnapshotState] = []
         head = next(self._parts, None)
         if not isinstance(head, SnapshotHead):
             raise DamagedBackup(f"{self._name} does not begin with a header")
@@ -225,38 +227,42 @@ class PartitionParts:
                 break
             if not isinstance(part, SnapshotState):
                 raise DamagedBackup(f"{self._name} has no complete snapshot before its log")
-            self._state.append(part)
+            self._state_parts.append(part)
         else:
             raise DamagedBackup(f"{self._name} has no complete snapshot")
-        self._head = head
+        self._snapshot_head = head
         with _report_damage_in(self._name):
             self.snapshot = IncomingSnapshot(generation, head, partial(new_machine, held.topic.kind))
 
     def final_machine(self) -> AnyMachine:
         """Return the state machine as of the backup's last entry. Call this after ``entries`` is exhausted."""
-        return self.snapshot.machine if self._held.tail is None else read_machine(self._directory, self._held)
+        return (
+            self.snapshot.machine
+            if self._contents.tail is None
+            else rebuild_state_machine(self._directory, self._contents)
+        )
 
     def entries(self) -> Iterator[list[WriteOp]]:
         """Yield the storage writes that restore this partition's compacted segment, log and state, one part of the
         backup file at a time. After the last part, the whole partition has been checked.
         """
-        gaps = GapFiller(self._head, self._held.lost)
+        gaps = GapFiller(self._snapshot_head, self._contents.lost)
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: expected a log entry, but found another kind of data")
             with _report_damage_in(self._name):
-                if self._held.lost and isinstance(part, SnapshotEntries):
+                if self._contents.lost and isinstance(part, SnapshotEntries):
                     ops = self.snapshot.accept_part(SnapshotEntries(tuple(gaps.take(part.entries))))
                 else:
                     ops = self.snapshot.accept_part(part)
             yield ops
-        for state in self._state:
+        for state in self._state_parts:
             with _report_damage_in(self._name):
                 ops = self.snapshot.accept_part(state)
             yield ops
         with _report_damage_in(self._name):
-            self.snapshot.take_end(self._end)
-        if not self._head.base and self.snapshot.machine.log_start_offset < self._head.anchor.offset:
+            self.snapshot.accept_end_part(self._end)
+        if not self._snapshot_head.base and self.snapshot.machine.log_start_offset < self._snapshot_head.anchor.offset:
             raise DamagedBackup(f"{self._name}: the backup lacks the records that were in the object store")
 
 
@@ -274,7 +280,7 @@ def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEnt
     for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
         entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
         for entry in entries:
-            if entry.index != index + 1 or entry.is_placeholder or not chain_follows(chain, entry):
+            if entry.index != index + 1 or entry.is_placeholder or not is_chain_hash_valid(chain, entry):
                 raise DamagedBackup(f"{held.name}: entry {entry.index} does not follow from the previous entry")
             index = entry.index
             chain = entry.chain
@@ -305,7 +311,7 @@ def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> Log
     return machine
 
 
-def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
+def rebuild_state_machine(directory: Path, held: PartitionContents) -> LogMachine:
     """Rebuild a partition's state machine from the backup, by loading its state snapshot and replaying the later
     entries. Raises DamagedBackup, and NoBackup if this version does not understand these entries.
     """
@@ -365,15 +371,15 @@ def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) 
     checked = []
     size = backup.manifest.files[0].bytes
     for held in backup.partitions:
-        checked.append(_check(directory, held))
+        checked.append(_check_partition(directory, held))
         size += held.file.bytes
         on_progress(size)
     return BackupCheck(backup.manifest, tuple(checked), backup.missing)
 
 
-def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
+def _check_partition(directory: Path, held: PartitionContents) -> PartitionCheck:
     try:
-        parts = PartitionParts(directory, held, Generation(1))
+        parts = PartitionFileReader(directory, held, Generation(1))
         for _ in parts.entries():
             pass
         machine = parts.final_machine()
@@ -382,7 +388,7 @@ def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
     return PartitionCheck(held, machine.log_start_offset, machine.next_offset)
 
 
-def _end(directory: Path, held: PartitionContents) -> Offset:
+def _read_end_offset(directory: Path, held: PartitionContents) -> Offset:
     """Return the next offset of a partition in the backup. Only the entries after its state snapshot are read or, if
     there are none, the start of the snapshot.
     """

@@ -10,11 +10,11 @@ from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, open_records
-from raftmq.core.records.compacted_segment import CorruptSegment, SegmentRow, WholeBatch, decode_kept
+from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, decode_records_lazily
+from raftmq.core.records.compacted_segment import CorruptSegment, SegmentSummary, WholeBatch, decode_kept_record
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import CorruptBatch
-from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, read_machine
+from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, rebuild_state_machine
 from raftmq.node.backup.file_format import DamagedBackup, read_parts
 from raftmq.node.backup.transaction_outcomes import Outcomes
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotHead, SnapshotSegment
@@ -32,14 +32,14 @@ def committed_records(
 
     A batch that its producer sent malformed is skipped, and `on_malformed` is called with its first offset.
     """
-    start: int = read_machine(backup.directory, held).log_start_offset
+    start: int = rebuild_state_machine(backup.directory, held).log_start_offset
     log_from = start
     try:
         for part in read_parts(backup.directory, held.file):
             if isinstance(part, SnapshotEntries):
                 break
             if isinstance(part, SnapshotHead) and part.base:
-                log_from = max(start, SegmentRow.decode(part.base).before)
+                log_from = max(start, SegmentSummary.decode(part.base).before)
             elif isinstance(part, SnapshotSegment):
                 for offset, value in part.records:
                     yield from _decode_kept_records(offset, value, on_malformed) if offset >= start else ()
@@ -50,23 +50,23 @@ def committed_records(
         if entry.kind is EntryKind.DATA and entry.next_offset > log_from:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if visible.is_visible(header, entry.base_offset):
-                batch = _batch(header, entry.payload, entry.base_offset, entry.wall_ms, on_malformed)
+                batch = _decode_batch_records(header, entry.payload, entry.base_offset, entry.wall_ms, on_malformed)
                 yield from (placed for placed in batch if placed[0] >= log_from)
 
 
 def _decode_kept_records(offset: int, value: bytes, on_malformed: OnMalformed) -> list[Placed]:
-    kept = decode_kept(value)
+    kept = decode_kept_record(value)
     if not isinstance(whole := kept.content, WholeBatch):
         return [(offset, kept.wall_ms, types_pb2.Record.FromString(whole))]
     header = types_pb2.BatchHeader.FromString(whole.header)
-    return _batch(header, whole.payload, offset - whole.count + 1, kept.wall_ms, on_malformed)
+    return _decode_batch_records(header, whole.payload, offset - whole.count + 1, kept.wall_ms, on_malformed)
 
 
-def _batch(
+def _decode_batch_records(
     header: types_pb2.BatchHeader, payload: bytes, base: int, wall_ms: int, on_malformed: OnMalformed
 ) -> list[Placed]:
     try:
-        records = open_records(header, payload)
+        records = decode_records_lazily(header, payload)
     except CorruptBatch:
         on_malformed(base)
         return []
@@ -81,7 +81,7 @@ def _aborted_transactions(backup: Backup, held: PartitionContents, outcomes: Out
     first: dict[ProducerId, Offset] = {}
     end = Offset(0)
     if held.lost:  # Markers may be lost too. A tiered partition is never compacted, so its state knows them all.
-        machine = read_machine(backup.directory, held)
+        machine = rebuild_state_machine(backup.directory, held)
         assert isinstance(machine, PartitionMachine)
         yield from machine.transactions
         begun = {

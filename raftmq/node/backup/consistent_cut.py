@@ -45,7 +45,7 @@ from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition import commands as partition_commands
-from raftmq.core.partition.queues.commands import QueueCommand, Reserve, Routed
+from raftmq.core.partition.queues.commands import AckInTransaction, MarkDeadLettersRouted, QueueCommand
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import TRANSACTION_VERSION
@@ -105,10 +105,10 @@ class Tail:
         self.enlisted: dict[ProducerId, dict[TransactionBoundary, frozenset[Participant]]] = {}
         """The participants of a coordinator's transactions, by the position at which each transaction started."""
         for participant, producer_id, step in participant_steps(machine, key):
-            self._note(producer_id, step, participant)
+            self._record_step(producer_id, step, participant)
         if isinstance(machine, TransactionsMachine):
             for row in machine.transactions.values():
-                self._note_row(row)
+                self._record_coordinator_steps(row)
         elif isinstance(machine, PartitionMachine):
             self.stable.append((machine.last_stable_offset, self.start))
 
@@ -122,7 +122,7 @@ class Tail:
             case TransactionsMachine():
                 for result in self.machine.apply(entry):
                     if isinstance(result, Transaction):
-                        self._note_row(result)
+                        self._record_coordinator_steps(result)
 
     def assume_dependencies(self) -> None:
         """Make the backup include the records in other partitions that this partition's state snapshot depends on:
@@ -149,15 +149,15 @@ class Tail:
         elif entry.kind is EntryKind.COMMAND:
             command = partition_commands.decode(entry.inline, entry.version)
             ops = command.ops if isinstance(command, QueueCommand) else ()
-            producer_ids.update(op.producer_id for op in ops if isinstance(op, Reserve))
-            if any(isinstance(op, Routed) for op in ops):
+            producer_ids.update(op.producer_id for op in ops if isinstance(op, AckInTransaction))
+            if any(isinstance(op, MarkDeadLettersRouted) for op in ops):
                 self.routed.append(entry.index)
         before = {number: machine.producers.get(number, entry.log_tick) for number in sorted(producer_ids)}
         machine.apply(entry)
         for producer_id, old in before.items():
             state = machine.producers.get(producer_id, entry.log_tick)
             if state is not None and state is not old:  # A rejected request never counts as a step.
-                self._note(producer_id, partition_step(state), self.key)
+                self._record_step(producer_id, partition_step(state), self.key)
         if machine.last_stable_offset > self.stable[-1][0]:
             self.stable.append((machine.last_stable_offset, entry.index))
 
@@ -175,23 +175,23 @@ class Tail:
                 continue
             position, _ = group_step(machine, name, change.producer_id)
             if isinstance(change, group_commands.Commit):
-                self._note(change.producer_id, TransactionStep(position, Phase.WROTE), name)
+                self._record_step(change.producer_id, TransactionStep(position, Phase.WROTE), name)
                 self.offsets += [(entry.index, key, committed.offset) for key, committed in change.offsets]
             else:
-                self._note(change.producer_id, TransactionStep(position, Phase.MARKED), name)
+                self._record_step(change.producer_id, TransactionStep(position, Phase.MARKED), name)
 
-    def _note_row(self, row: Transaction) -> None:
+    def _record_coordinator_steps(self, row: Transaction) -> None:
         steps = coordinator_steps(row)
         for producer_id, step in steps.items():
             if self.producers.get(producer_id) != step:
                 self.producers[producer_id] = step
-                self._note(producer_id, step)
+                self._record_step(producer_id, step)
         epoch, number = steps[row.producer_id].position
         if row.state is State.OPEN or (row.state.is_ending and number):
             start = TransactionBoundary(epoch, number - row.state.is_ending)
             self.enlisted.setdefault(row.producer_id, {})[start] = participants(row)
 
-    def _note(self, producer_id: ProducerId, step: TransactionStep, participant: Participant = "") -> None:
+    def _record_step(self, producer_id: ProducerId, step: TransactionStep, participant: Participant = "") -> None:
         self.steps.append(_LoggedStep(self.machine.applied_index, producer_id, step, participant))
         if step.phase is Phase.WROTE:
             self.writes.setdefault((producer_id, participant), []).append(self.steps[-1])
@@ -208,16 +208,16 @@ class ConsistentCut:
 
     def __init__(self) -> None:
         self.tails: dict[TopicPartition, Tail] = {}
-        self._frontier: dict[ProducerId, TransactionStep] = {}
+        self._latest_producer_steps: dict[ProducerId, TransactionStep] = {}
         """The latest step of each producer in the cut."""
-        self._required: dict[TopicPartition, set[int]] = {}
+        self._required_offsets: dict[TopicPartition, set[int]] = {}
         """The offsets that rule 2 requires, and that no tail has reached yet."""
 
     @property
     def has_transactions(self) -> bool:
-        return bool(self._frontier)
+        return bool(self._latest_producer_steps)
 
-    def needs_round(self) -> bool:
+    def needs_another_read_round(self) -> bool:
         """Return whether the backup must read the new entries of all logs once more, because a state snapshot that was
         just added may depend on transactional writes or commits in them.
         """
@@ -229,9 +229,9 @@ class ConsistentCut:
 
         Call this after each round that has read the new entries of all logs, stage by stage.
         """
-        before = dict(self._frontier)
+        before = dict(self._latest_producer_steps)
         tails = list(self.tails.values())
-        self._number_writes(tails)
+        self._assign_writes_to_transactions(tails)
         producer_ids = {producer_id for tail in tails for producer_id in tail.producers}
         if has_all_coordinators:
             # The coordinators were read last. A producer that they do not know has been replaced, and has finished.
@@ -242,14 +242,14 @@ class ConsistentCut:
             for tail in tails:
                 self._record_dependencies(tail)
             for tail in tails:
-                tail.cut = max(tail.cut, self._last_earlier_step(tail), self._last_required_offset(tail))
+                tail.cut = max(tail.cut, self._index_required_by_steps(tail), self._index_required_by_offsets(tail))
             if cuts == [tail.cut for tail in tails]:
                 break
-        self._follow_offsets(tails)
-        return self._frontier == before
+        self._include_consumed_partitions(tails)
+        return self._latest_producer_steps == before
 
     @staticmethod
-    def _number_writes(tails: Sequence[Tail]) -> None:
+    def _assign_writes_to_transactions(tails: Sequence[Tail]) -> None:
         """Determine the transaction of each transactional write whose commit or abort marker has not identified it yet.
 
         That is the producer's first transaction that enlisted the written participant and is not before the write's
@@ -274,19 +274,19 @@ class ConsistentCut:
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
             tail_step = tail.steps.popleft()
-            self._frontier[tail_step.producer_id] = max(
-                tail_step.step, self._frontier.get(tail_step.producer_id, tail_step.step)
+            self._latest_producer_steps[tail_step.producer_id] = max(
+                tail_step.step, self._latest_producer_steps.get(tail_step.producer_id, tail_step.step)
             )
         while tail.offsets and tail.offsets[0][0] <= tail.cut:
             _, key, offset = tail.offsets.popleft()
-            self._required.setdefault(key, set()).add(offset)
+            self._required_offsets.setdefault(key, set()).add(offset)
         if tail.routed and tail.routed[0] <= tail.cut:
             tail.routed = deque(index for index in tail.routed if index > tail.cut)
             for other in self.tails.values():
                 if other.stage > tail.stage:
                     other.cut = max(other.cut, other.last_plain_batch)
 
-    def _last_earlier_step(self, tail: Tail) -> LogIndex:
+    def _index_required_by_steps(self, tail: Tail) -> LogIndex:
         """Return the index up to which the backup must include this log, so that no producer has a step of a
         transaction, such as a write or a commit, in the backup without its earlier steps (rule 1 in the module
         docstring).
@@ -294,21 +294,21 @@ class ConsistentCut:
         earlier = (
             tail_step
             for tail_step in reversed(tail.steps)
-            if tail_step.step < self._frontier.get(tail_step.producer_id, tail_step.step)
+            if tail_step.step < self._latest_producer_steps.get(tail_step.producer_id, tail_step.step)
         )
         return next((tail_step.index for tail_step in earlier), tail.cut)
 
-    def _last_required_offset(self, tail: Tail) -> LogIndex:
+    def _index_required_by_offsets(self, tail: Tail) -> LogIndex:
         """Return the index up to which the backup must include this log to contain the records below committed consumer
         offsets (rule 2 in the module docstring). A client can commit any offset, so some may never be reached.
         """
-        required = self._required.get(tail.key, set())
+        required = self._required_offsets.get(tail.key, set())
         reached = {offset for offset in required if tail.stable and offset <= tail.stable[-1][0]}
         required -= reached
         return tail.stable[bisect_left(tail.stable, max(reached), key=itemgetter(0))][1] if reached else tail.cut
 
     @staticmethod
-    def _follow_offsets(tails: Sequence[Tail]) -> None:
+    def _include_consumed_partitions(tails: Sequence[Tail]) -> None:
         """If the backup now includes more of a consumer group coordinator's log, also include all records read so far
         from the partitions that have no transaction or dead-lettering left to consider.
 

@@ -13,7 +13,7 @@ from raftmq.node.backup.file_format import FileEntry, LostRecords, Manifest, Par
 from raftmq.node.io_interfaces import SnapshotHead, SnapshotPart
 
 
-class Copy(Protocol):
+class GroupCopy(Protocol):
     """The copy of one Raft group, or of its tail, that is being written."""
 
     async def add(self, part: SnapshotPart) -> None: ...
@@ -37,10 +37,10 @@ class EarlierCopy(Protocol):
     @property
     def lost(self) -> tuple[LostRecords, ...]: ...
 
-    def reuse(self) -> Copy:
+    def reuse(self) -> GroupCopy:
         """Return a complete copy with the same state and log."""
 
-    def extend(self) -> Copy:
+    def extend(self) -> GroupCopy:
         """Start a copy that has this one's log and compacted segment, and needs a state and the later entries."""
 
 
@@ -49,8 +49,8 @@ class Destination(Protocol):
 
     def begin(self) -> None: ...
     def earlier_copy(self, group: GroupId) -> EarlierCopy | None: ...
-    def create(self, group: GroupId, *, is_tail: bool = False) -> Copy: ...
-    def discard(self, group: GroupId, *, is_tail: bool = False) -> None: ...
+    def create(self, group: GroupId, *, is_tail: bool = False) -> GroupCopy: ...
+    def discard_copy(self, group: GroupId, *, is_tail: bool = False) -> None: ...
 
     async def salvage(self, group: GroupId, first: LogIndex) -> tuple[LogEntry, ...]:
         """Return some entries from `first` on if an earlier backup has them, and otherwise none."""
@@ -71,11 +71,11 @@ class DirectoryDestination:
     def earlier_copy(self, group: GroupId) -> None:
         return None
 
-    def create(self, group: GroupId, *, is_tail: bool = False) -> Copy:
+    def create(self, group: GroupId, *, is_tail: bool = False) -> GroupCopy:
         return _FileCopy(self._directory, group, is_tail=is_tail)
 
-    def discard(self, group: GroupId, *, is_tail: bool = False) -> None:
-        file_format.discard(self._directory, group, is_tail=is_tail)
+    def discard_copy(self, group: GroupId, *, is_tail: bool = False) -> None:
+        file_format.discard_group_files(self._directory, group, is_tail=is_tail)
 
     async def salvage(self, group: GroupId, first: LogIndex) -> tuple[LogEntry, ...]:
         return ()

@@ -22,7 +22,7 @@ def newest_first(
     """
     with TemporaryFile(dir=scratch) as file:
         places = []
-        for part in _parts(entries, offsets):
+        for part in _chunk_matching_entries(entries, offsets):
             places.append((file.tell(), [(len(row), len(payload)) for row, payload in part]))
             file.writelines(chain.from_iterable(part))
         for position, sizes in reversed(places):
@@ -30,7 +30,7 @@ def newest_first(
             yield [(file.read(row_bytes), file.read(payload_bytes)) for row_bytes, payload_bytes in sizes]
 
 
-def _parts(entries: Iterable[LogEntry], offsets: range) -> Iterator[list[tuple[bytes, bytes]]]:
+def _chunk_matching_entries(entries: Iterable[LogEntry], offsets: range) -> Iterator[list[tuple[bytes, bytes]]]:
     part = list[tuple[bytes, bytes]]()
     size = 0
     for entry in entries:

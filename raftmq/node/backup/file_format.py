@@ -188,7 +188,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
-def path_of(directory: Path, group: GroupId, *, is_tail: bool = False) -> Path:
+def group_file_path(directory: Path, group: GroupId, *, is_tail: bool = False) -> Path:
     """Return the path of a Raft group's file in the backup.
 
     It is derived from the group's number, not from a name in the manifest, because the manifest may come from an
@@ -221,9 +221,9 @@ def end(directory: Path, manifest: Manifest) -> None:
     sync_directory(directory.parent)
 
 
-def discard(directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
+def discard_group_files(directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
     """Remove the backup files written so far for a Raft group, if any."""
-    path_of(directory, group, is_tail=is_tail).unlink(missing_ok=True)
+    group_file_path(directory, group, is_tail=is_tail).unlink(missing_ok=True)
 
 
 class PartFile:
@@ -232,7 +232,7 @@ class PartFile:
 
     def __init__(self, directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
         self._group = group
-        self._path = path_of(directory, group, is_tail=is_tail)
+        self._path = group_file_path(directory, group, is_tail=is_tail)
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
         self.bytes = 0
         with open_private(self._path, "wb") as file:
@@ -283,7 +283,7 @@ def read_manifest(directory: Path) -> Manifest:
 def read_parts(directory: Path, entry: FileEntry, *, is_tail: bool = False) -> Iterator[SnapshotPart]:
     """Yield the parts of a file. Each part is checked before it is yielded; the length and checksum of the whole file
     are checked after the last part. Raises DamagedBackup."""
-    return _read_file(path_of(directory, GroupId(entry.group), is_tail=is_tail), entry)
+    return _read_file(group_file_path(directory, GroupId(entry.group), is_tail=is_tail), entry)
 
 
 def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:

@@ -30,13 +30,13 @@ from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, N
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, is_chain_hash_valid
 from raftmq.core.records.state_machine import VERSION_14_KINDS, PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.backup.backup_reader import NOT_THERE, MetadataLog, read_state
+from raftmq.node.backup.backup_reader import NOT_THERE, MetadataReplayer, read_state
 from raftmq.node.backup.consistent_cut import ConsistentCut, Tail
-from raftmq.node.backup.destination import Copy, Destination, DirectoryDestination, EarlierCopy
+from raftmq.node.backup.destination import Destination, DirectoryDestination, EarlierCopy, GroupCopy
 from raftmq.node.backup.file_format import FileEntry, Manifest, MissingPartition, NoBackup
 from raftmq.node.backup.log_copier import LogCopier
 from raftmq.node.backup.offline_reader import DiskSource
@@ -50,7 +50,7 @@ from raftmq.node.backup.partition_task import (
     TailCopy,
     Unreadable,
 )
-from raftmq.node.backup.stages import split_into_stages, with_added
+from raftmq.node.backup.stages import split_into_stages, stages_for_added_partitions
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
@@ -133,8 +133,8 @@ class BackupJob:
     """Number of partitions that are read in parallel."""
     failed_at: dict[GroupId, LogIndex] = field(default_factory=dict)
     """Where earlier jobs have failed to read a log. See ``LogCopier``."""
-    _metadata: MetadataLog = field(default_factory=MetadataLog)
-    _placement: MetadataLog = field(default_factory=MetadataLog)
+    _metadata: MetadataReplayer = field(default_factory=MetadataReplayer)
+    _placement: MetadataReplayer = field(default_factory=MetadataReplayer)
     """A second copy of the metadata, which is read only when a partition is retried."""
     _locating: asyncio.Lock = field(default_factory=asyncio.Lock)
     _has_paged_state: bool = False
@@ -166,10 +166,10 @@ class BackupJob:
             metadata = await self._read_metadata(metadata)
             # Transactions in the cut may have written to topics that were created since the metadata was last read.
             with_new_topics = has_moved or self._uses_transactions != had_coordinators
-            stages = with_added(self._metadata.image, wanted, with_new_topics=with_new_topics)
+            stages = stages_for_added_partitions(self._metadata.image, wanted, with_new_topics=with_new_topics)
             already_wanted = set(wanted)
             wanted += [partition for stage in stages for partition in stage if partition not in already_wanted]
-        missing = self._settle(wanted)
+        missing = self._discard_unreadable_partitions(wanted)
         copies = [task.state for task in sorted(wanted, key=lambda task: task.group) if isinstance(task.state, Copied)]
         manifest = Manifest(
             backup_id=secrets.token_hex(16),
@@ -196,8 +196,8 @@ class BackupJob:
         ends so that no transaction is split. Return whether more log entries had to be read for that.
         """
         for stage in stages:
-            await self._take_states(stage)
-        has_moved = await self._find_cut(wanted)
+            await self._read_state_snapshots(stage)
+        has_moved = await self._find_consistent_cut(wanted)
         # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
         await for_each_limited(
             [task for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS], self._copy_log, self.at_once
@@ -205,23 +205,25 @@ class BackupJob:
         is_retaken = False
         for stage in stages:
             if is_retaken:
-                await self._take_states([task for task in stage if task.topic.kind is not TopicKind.TRANSACTIONS])
+                await self._read_state_snapshots(
+                    [task for task in stage if task.topic.kind is not TopicKind.TRANSACTIONS]
+                )
             is_retaken = any(await for_each_limited(stage, self._copy_log, self.at_once)) or is_retaken
-        return await self._find_cut(wanted) or has_moved
+        return await self._find_consistent_cut(wanted) or has_moved
 
     # -- metadata ----------------------------------------------------------------------------------------------------
 
-    async def _read_metadata(self, file: Copy) -> Copy:
+    async def _read_metadata(self, file: GroupCopy) -> GroupCopy:
         """Append the entries of the metadata log that have not been read yet to `file`. If some of them were truncated
         or lost, start the file again with a snapshot. Returns the file that holds the metadata."""
-        async for log, part in self._catch_up(self._metadata):
+        async for log, part in self._catch_up_metadata(self._metadata):
             self._metadata = log
             if isinstance(part, SnapshotHead):
                 file = self._out.create(CONTROLLER_GROUP)
             await file.add(part)
         return file
 
-    async def _catch_up(self, log: MetadataLog) -> AsyncIterator[tuple[MetadataLog, SnapshotPart]]:
+    async def _catch_up_metadata(self, log: MetadataReplayer) -> AsyncIterator[tuple[MetadataReplayer, SnapshotPart]]:
         """Apply the rest of the metadata log to `log`, or a snapshot to a new one. Yields each part with its log."""
         last = LogIndex(await self.source.log_end(CONTROLLER_GROUP))
         with suppress(PreconditionFailed):  # The entries were truncated.
@@ -232,27 +234,27 @@ class BackupJob:
                 yield log, _apply_metadata_part(log, SnapshotEntries(entries))
         if log.next_index > last:
             return
-        log = MetadataLog()
+        log = MetadataReplayer()
         async for data in self.source.read_state(CONTROLLER_GROUP, last, 0):
-            self._read_bytes(len(data))
+            self._count_bytes_read(len(data))
             yield log, _apply_metadata_part(log, _decode_snapshot_part(data))
         if log.next_index <= last:
             raise Unavailable("a node sent an incomplete snapshot of the metadata")
 
-    async def _refresh_locations(self, tasks: Iterable[PartitionTask]) -> None:
+    async def _refresh_replica_locations(self, tasks: Iterable[PartitionTask]) -> None:
         """Look up where the replicas are now. A drain may have moved all of them since the backup began.
 
         The backup's own copy of the metadata is left alone, because the choice of the cut depends on it.
         """
         with suppress(RaftmqError):
             async with self._locating:
-                async for log, _ in self._catch_up(self._placement):
+                async for log, _ in self._catch_up_metadata(self._placement):
                     self._placement = log
             for task in tasks:
                 if (topic_and_partition := self._placement.image.partition(task.partition.group)) is not None:
                     _, task.partition = topic_and_partition
 
-    def _settle(self, wanted: Iterable[PartitionTask]) -> tuple[MissingPartition, ...]:
+    def _discard_unreadable_partitions(self, wanted: Iterable[PartitionTask]) -> tuple[MissingPartition, ...]:
         """Discard the backup files of partitions that were deleted during the backup or could not be read, and return
         the unreadable partitions that still exist.
 
@@ -262,33 +264,35 @@ class BackupJob:
         missing = list[MissingPartition]()
         for task in wanted:
             if task.group not in image.groups:
-                self._set_state(task, Gone())
+                self._set_task_state(task, Gone())
             elif not isinstance(task.state, Copied):
                 problem = task.state.problem if isinstance(task.state, Unreadable) else NOT_THERE
                 missing.append(MissingPartition(task.group, task.topic.name, task.partition.partition, problem))
             if not isinstance(task.state, Copied):
-                self._out.discard(task.group)
+                self._out.discard_copy(task.group)
         return tuple(sorted(missing, key=lambda partition: partition.group))
 
     # -- partitions --------------------------------------------------------------------------------------------------
 
-    def _set_state(self, task: PartitionTask, state: State) -> None:
+    def _set_task_state(self, task: PartitionTask, state: State) -> None:
         before = task.state
         task.state = state
         self.progress.states += isinstance(state, StateRead | Copied) - isinstance(before, StateRead | Copied)
         self.progress.done += isinstance(state, Copied) - isinstance(before, Copied)
         self.on_progress(self.progress)
 
-    async def _take_states(self, stage: Sequence[PartitionTask]) -> None:
+    async def _read_state_snapshots(self, stage: Sequence[PartitionTask]) -> None:
         """Read the state snapshots of these partitions. Failed reads are retried together for a while."""
         now = asyncio.get_running_loop().time
         left = [task for task in stage if task.is_readable]
         until = inf
         while True:
             for task in left:
-                self._set_state(task, Pending())
-            ends = await self._find_ends(left)
-            await for_each_limited(ends.items(), lambda task_and_end: self._take_state(*task_and_end), self.at_once)
+                self._set_task_state(task, Pending())
+            ends = await self._find_log_ends(left)
+            await for_each_limited(
+                ends.items(), lambda task_and_end: self._read_state_snapshot(*task_and_end), self.at_once
+            )
             # The time counts from the first failure, because a slow destination can make the first attempt long.
             left = [task for task in left if isinstance(task.state, Unreadable)]
             until = min(until, now() + TIMEOUT_S)
@@ -297,33 +301,35 @@ class BackupJob:
             if not left or now() >= until:
                 return
             await asyncio.sleep(STATE_PAUSE_S)
-            await self._refresh_locations(left)
+            await self._refresh_replica_locations(left)
 
-    async def _find_ends(self, stage: Sequence[PartitionTask]) -> dict[PartitionTask, _LogEnd]:
+    async def _find_log_ends(self, stage: Sequence[PartitionTask]) -> dict[PartitionTask, _LogEnd]:
         """Request the log ends in bulk, and then separately for each partition that the answer leaves out. Partitions
         without a result become `Gone` or `Unreadable`.
         """
         log_ends: Mapping[int, tuple[int, bytes]] = {}
         with suppress(RaftmqError):  # Older nodes lack the method. Other errors recur in the separate requests.
             log_ends = await self.source.log_ends([task.group for task in stage])
-        ends = await for_each_limited(stage, lambda task: self._find_end(task, log_ends.get(task.group)), ENDS_AT_ONCE)
+        ends = await for_each_limited(
+            stage, lambda task: self._find_log_end(task, log_ends.get(task.group)), ENDS_AT_ONCE
+        )
         return {task: end for task, end in zip(stage, ends, strict=True) if end is not None}
 
-    async def _find_end(self, task: PartitionTask, known_end: tuple[int, bytes] | None) -> _LogEnd | None:
+    async def _find_log_end(self, task: PartitionTask, known_end: tuple[int, bytes] | None) -> _LogEnd | None:
         try:
             async with asyncio.timeout(END_WITHIN_S):
                 index, chain = known_end or (await self.source.log_end(task.group), b"")
             await self.source.learn(task.nodes)
         except TimeoutError:
             nodes = ", ".join(map(str, sorted(task.nodes)))
-            self._set_state(task, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
+            self._set_task_state(task, Unreadable(f"it has no leader; its replicas are on node {nodes}"))
         except RaftmqError as error:
-            self._set_state(task, _state_after_error(error))
+            self._set_task_state(task, _state_after_error(error))
         else:
             return _LogEnd(LogIndex(index), chain)
         return None
 
-    async def _take_state(self, task: PartitionTask, end: _LogEnd) -> None:
+    async def _read_state_snapshot(self, task: PartitionTask, end: _LogEnd) -> None:
         """Read the partition's state from any replica that has every record acknowledged so far. The preferred leader
         is asked last."""
         earlier = self._out.earlier_copy(task.group) if task.may_extend else None
@@ -338,15 +344,15 @@ class BackupJob:
         else:
             for node in [*task.nodes[1:], task.nodes[0]]:
                 try:
-                    state = await self._state_from(task, end.last_index, node, earlier)
+                    state = await self._read_state_from_node(task, end.last_index, node, earlier)
                     break
                 except RaftmqError as error:
                     state = Unreadable(error.message)
         if not isinstance(state, Unreadable):
             self._cut_ms = max(self._cut_ms, self.now_ms())
-        self._set_state(task, state)
+        self._set_task_state(task, state)
 
-    async def _state_from(
+    async def _read_state_from_node(
         self, task: PartitionTask, at_least: LogIndex, node: NodeId, earlier: EarlierCopy | None
     ) -> StateRead | Copied:
         digest = StateDigest()
@@ -355,12 +361,12 @@ class BackupJob:
             first = await anext(stream, None)
             if first is None or not isinstance(head := _decode_snapshot_part(first), SnapshotHead):
                 raise Unavailable(f"node {node} sent a snapshot without a header")
-            earlier = earlier if earlier is not None and _can_extend(earlier, head) else None
+            earlier = earlier if earlier is not None and _can_extend_earlier_copy(earlier, head) else None
             file = self._out.create(task.group) if earlier is None else earlier.extend()
             # A compacted partition arrives whole, with its log.
             log = IncomingSnapshot(Generation(1), head, PartitionMachine) if head.base and not earlier else None
             await file.add(head)
-            self._read_bytes(len(first))
+            self._count_bytes_read(len(first))
             async for data in stream:
                 match part := _decode_snapshot_part(data):
                     case SnapshotSegment() | SnapshotEntries() if log is not None:
@@ -371,7 +377,7 @@ class BackupJob:
                     case SnapshotEnd():
                         end = part
                 await file.add(part)
-                self._read_bytes(len(data))
+                self._count_bytes_read(len(data))
                 if end is not None and head.base and earlier:
                     break  # The earlier copy has the compacted segment that would follow.
         last = head.meta.index
@@ -389,14 +395,14 @@ class BackupJob:
         for taken in range(RETAKEN_MAX):
             if isinstance(task.state, StateRead):
                 try:
-                    self._set_state(task, await self._logs.copy(task, task.state) or Pending())
+                    self._set_task_state(task, await self._logs.copy(task, task.state) or Pending())
                 except RaftmqError as error:
-                    self._set_state(task, _state_after_error(error))
+                    self._set_task_state(task, _state_after_error(error))
             if not isinstance(task.state, Pending):
                 return taken > 0
-            await self._take_states([task])
+            await self._read_state_snapshots([task])
         problem = "retention deletes its oldest records faster than they can be copied: increase the retention"
-        self._set_state(task, Unreadable(problem))
+        self._set_task_state(task, Unreadable(problem))
         return True
 
     # -- the consistent cut ------------------------------------------------------------------------------------------
@@ -408,18 +414,18 @@ class BackupJob:
         """
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
-    async def _find_cut(self, wanted: Sequence[PartitionTask]) -> bool:
+    async def _find_consistent_cut(self, wanted: Sequence[PartitionTask]) -> bool:
         """Read new log entries until the backup has a transactionally consistent end point in every log. Returns
         whether any had to be read. Raises Unavailable."""
         if not self._uses_transactions:
             return False
-        self._track(wanted)
-        if not self._cut.needs_round():
+        self._add_partitions_to_cut(wanted)
+        if not self._cut.needs_another_read_round():
             return False
         for _ in range(ROUNDS_MAX):
             for stage in sorted({task.stage for task in wanted}):
                 await self._copy_tails([task for task in wanted if task.stage == stage and task.is_readable])
-            self._track(wanted)
+            self._add_partitions_to_cut(wanted)
             self._cut_ms = max(self._cut_ms, self.now_ms())
             if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
                 return True
@@ -427,18 +433,18 @@ class BackupJob:
             "cannot take a consistent backup: logs with transactions are truncated faster than they can be read"
         )
 
-    def _track(self, wanted: Iterable[PartitionTask]) -> None:
+    def _add_partitions_to_cut(self, wanted: Iterable[PartitionTask]) -> None:
         """Register each partition whose state snapshot has been read with ``ConsistentCut``, which chooses where its
         log ends in the backup so that no transaction is split.
         """
-        tails = [_tail(task).tail for task in wanted if task.is_readable]
+        tails = [_ensure_tail_copy(task).tail for task in wanted if task.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
     async def _copy_tails(self, stage: Sequence[PartitionTask]) -> None:
         """Read the new entries of these partitions, up to the current end of each log. If that fails for a partition,
         for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
         """
-        ends = await self._find_ends(stage)
+        ends = await self._find_log_ends(stage)
         copied = dict(
             zip(
                 ends,
@@ -448,18 +454,18 @@ class BackupJob:
         )
         failed = [task for task in stage if not (copied.get(task) or isinstance(task.state, Gone))]
         for task in failed:
-            self._set_state(task, Pending())
-        await self._take_states(failed)
+            self._set_task_state(task, Pending())
+        await self._read_state_snapshots(failed)
         await for_each_limited(failed, self._copy_log, self.at_once)
         for task in failed:
             if task.is_readable:
-                _tail(task).tail.assume_dependencies()
+                _ensure_tail_copy(task).tail.assume_dependencies()
 
     async def _copy_tail(self, task: PartitionTask, end: _LogEnd) -> bool:
         """Copy and replay the log entries that follow a partition's state snapshot, up to `end`. Returns False if they
         cannot be read.
         """
-        copy = _tail(task)
+        copy = _ensure_tail_copy(task)
         while (first := LogIndex(copy.tail.machine.applied_index + 1)) <= end.last_index:
             try:
                 entries = await self._read(task.group, first, end.last_index)
@@ -468,7 +474,7 @@ class BackupJob:
             if not entries:
                 return False
             for entry in entries:
-                if entry.is_placeholder or not chain_follows(copy.chain, entry):
+                if entry.is_placeholder or not is_chain_hash_valid(copy.chain, entry):
                     return False
                 try:
                     copy.tail.apply(entry)
@@ -489,17 +495,17 @@ class BackupJob:
             if copy and copy.file and copy.tail.cut > copy.tail.start:
                 kept.append(copy.file.finish(task.topic.name, task.partition.partition, copy.tail.cut))
             else:
-                self._out.discard(task.group, is_tail=True)
+                self._out.discard_copy(task.group, is_tail=True)
         return tuple(kept)
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
     async def _read(self, group: GroupId, first: LogIndex, last: LogIndex) -> tuple[LogEntry, ...]:
         data, start = await self.source.read_log(group, first, last)
-        self._read_bytes(len(data))
+        self._count_bytes_read(len(data))
         return () if start > first else decode_entries(data, group, first)
 
-    def _read_bytes(self, count: int) -> None:
+    def _count_bytes_read(self, count: int) -> None:
         self.progress.bytes += count
         self.on_progress(self.progress)
 
@@ -516,7 +522,7 @@ def _state_after_error(error: RaftmqError) -> Gone | Unreadable:
     return Gone() if isinstance(error, NotFound) else Unreadable(error.message)
 
 
-def _tail(task: PartitionTask) -> TailCopy:
+def _ensure_tail_copy(task: PartitionTask) -> TailCopy:
     state = task.state
     assert isinstance(state, StateRead | Copied)
     if state.tail is None:
@@ -527,7 +533,7 @@ def _tail(task: PartitionTask) -> TailCopy:
     return state.tail
 
 
-def _can_extend(earlier: EarlierCopy, head: SnapshotHead) -> bool:
+def _can_extend_earlier_copy(earlier: EarlierCopy, head: SnapshotHead) -> bool:
     """Return whether an earlier copy has the compacted segment and the start of the log that belong to `head`."""
     overlaps = earlier.first_index <= head.raft_start <= earlier.head.meta.index <= head.meta.index
     return overlaps and earlier.head.base == head.base
@@ -537,7 +543,7 @@ def _has_all_coordinators(wanted: Iterable[PartitionTask]) -> bool:
     return all(task.is_readable for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS)
 
 
-def _apply_metadata_part(log: MetadataLog, part: SnapshotPart) -> SnapshotPart:
+def _apply_metadata_part(log: MetadataReplayer, part: SnapshotPart) -> SnapshotPart:
     try:
         log.apply_part(part)
     except CorruptEntry as error:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 
 from raftmq.common.ids import GroupId, LogIndex
-from raftmq.core.records.log_entry import LogEntry, chain_follows
+from raftmq.core.records.log_entry import LogEntry, is_chain_hash_valid
 from raftmq.errors import DataLoss, RaftmqError
 from raftmq.node.backup.destination import Destination, EarlierCopy
 from raftmq.node.backup.file_format import LostRecords
@@ -39,7 +39,7 @@ class _Position:
         index = self.index
         chain = self.chain
         for entry in entries:
-            if entry.index != index + 1 or (chain is not None and not chain_follows(chain, entry)):
+            if entry.index != index + 1 or (chain is not None and not is_chain_hash_valid(chain, entry)):
                 return False
             index = entry.index
             chain = entry.chain
@@ -72,9 +72,9 @@ class LogCopier:
             at = _Position(earlier.head.meta.index, earlier.head.chain)
             lost = [loss for loss in earlier.lost if loss.last_index >= head.raft_start]
         if at.index + 1 < (suspect := self._failed_at.pop(task.group, LogIndex(0))) <= last:
-            await self._read_or_loss(task.group, suspect, suspect)
+            await self._read_entries_or_loss(task.group, suspect, suspect)
         while at.index < last:
-            entries_or_loss = await self._read_or_loss(task.group, LogIndex(at.index + 1), last)
+            entries_or_loss = await self._read_entries_or_loss(task.group, LogIndex(at.index + 1), last)
             if isinstance(entries_or_loss, Mapping):
                 if int(entries_or_loss["lost_last_index"]) >= last:
                     return None
@@ -105,7 +105,7 @@ class LogCopier:
                     break
         return False
 
-    async def _read_or_loss(
+    async def _read_entries_or_loss(
         self, group: GroupId, first: LogIndex, last: LogIndex
     ) -> tuple[LogEntry, ...] | Mapping[str, str]:
         """Return entries or, if their object is lost, the metadata of the error that says so."""

@@ -20,17 +20,17 @@ class GapFiller:
 
     def __init__(self, head: SnapshotHead, lost: Sequence[LostRecords]) -> None:
         self._gap_ends = {loss.last_index for loss in lost}
-        self._index: int = head.raft_start
-        self._offset: int = head.anchor.offset
+        self._next_index: int = head.raft_start
+        self._next_offset: int = head.anchor.offset
 
     def take(self, entries: Sequence[LogEntry]) -> Iterator[LogEntry]:
         """Raises CorruptEntry."""
         for entry in entries:
-            for index in range(self._index, entry.index) if entry.index - 1 in self._gap_ends else ():
-                if entry.base_offset < self._offset:
+            for index in range(self._next_index, entry.index) if entry.index - 1 in self._gap_ends else ():
+                if entry.base_offset < self._next_offset:
                     raise CorruptEntry(f"entry {entry.index} begins before the end of the previous entry")
-                offsets = range(self._offset, entry.base_offset)[:GAP_MAX]
+                offsets = range(self._next_offset, entry.base_offset)[:GAP_MAX]
                 yield placeholder(index, entry.term, offsets, entry.log_tick, entry.wall_ms)
-                self._offset += len(offsets)
+                self._next_offset += len(offsets)
             yield entry
-            self._index, self._offset = entry.index + 1, entry.next_offset
+            self._next_index, self._next_offset = entry.index + 1, entry.next_offset

@@ -17,7 +17,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.node.backup.consistent_cut import Tail
-from raftmq.node.backup.destination import Copy, EarlierCopy
+from raftmq.node.backup.destination import EarlierCopy, GroupCopy
 from raftmq.node.backup.file_format import FileEntry, LostRecords
 from raftmq.node.io_interfaces import SnapshotHead
 
@@ -29,7 +29,7 @@ class TailCopy:
     tail: Tail
     chain: bytes
     """The log's running checksum at the last entry that was read."""
-    file: Copy | None = None
+    file: GroupCopy | None = None
 
 
 @frozen
@@ -41,7 +41,7 @@ class Pending:
 class StateRead:
     """The state is in `file`, and the log has yet to follow."""
 
-    file: Copy
+    file: GroupCopy
     head: SnapshotHead
     earlier: EarlierCopy | None
     """The copy that `file` extends, if any."""
@@ -52,7 +52,7 @@ class StateRead:
 class Copied:
     """The state and the log are in `file`."""
 
-    file: Copy
+    file: GroupCopy
     head: SnapshotHead
     entry: FileEntry
     lost: tuple[LostRecords, ...] = ()

@@ -19,7 +19,7 @@ from raftmq.core.partition import commands as partitions
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_marker
-from raftmq.core.records.log_entry import LogEntry, seal
+from raftmq.core.records.log_entry import LogEntry, build_entry
 from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions import commands as transactions
 from raftmq.core.transactions.state_machine import TransactionsMachine
@@ -46,7 +46,7 @@ class LogAppender:
         records.
         """
         end = self.end
-        self.end = seal(
+        self.end = build_entry(
             previous_chain=end.chain,
             index=LogIndex(end.index + 1),
             term=self._term,
@@ -63,7 +63,7 @@ class LogAppender:
         return self.end
 
 
-def adapt(
+def adapt_log_to_new_cluster(
     log: LogAppender,
     machine: LogMachine,
     ends: Mapping[TopicPartition, Offset],
@@ -77,12 +77,12 @@ def adapt(
     match machine:
         case GroupsMachine():
             for command in adapt_consumer_groups(machine, ends, outcomes):
-                log.add(EntryKind.COMMAND, groups.version_of(command), groups.encode(command))
+                log.add(EntryKind.COMMAND, groups.required_entry_version(command), groups.encode(command))
         case TransactionsMachine():
-            changes = list(_coordinator_changes(machine, outcomes))
+            changes = list(_transaction_reset_changes(machine, outcomes))
             for first in range(0, len(changes), CHANGES_AT_ONCE):
                 batch = transactions.Changes(tuple(changes[first : first + CHANGES_AT_ONCE]))
-                log.add(EntryKind.COMMAND, transactions.version_of(batch), transactions.encode(batch))
+                log.add(EntryKind.COMMAND, transactions.format_version_of(batch), transactions.encode(batch))
         case PartitionMachine():
             for producer_id, producer in sorted(machine.producers, key=lambda item: item[0]):
                 if producer.transaction is not None:
@@ -92,25 +92,27 @@ def adapt(
                     log.add(EntryKind.DATA, end.version, end.header_bytes, end.payload, end.count)
 
 
-def match_promotion(log: LogAppender, machine: LogMachine, topic: TopicRecord) -> None:
+def promote_if_topic_writable(log: LogAppender, machine: LogMachine, topic: TopicRecord) -> None:
     """Let a demoted partition accept writes if its topic is writable. A backup reads the metadata last, so the topic
     may have been promoted after the partition was read.
     """
     if isinstance(machine, PartitionMachine) and machine.mirror.is_demoted and not topic.mirror_source:
         fence = partitions.FenceMirrorCommand(topic.mirror_epoch)
-        log.add(EntryKind.COMMAND, partitions.version_of(fence), partitions.encode(fence))
+        log.add(EntryKind.COMMAND, partitions.required_entry_version(fence), partitions.encode(fence))
 
 
-def reset_manifest(log: LogAppender, machine: LogMachine, raft_start: LogIndex) -> None:
+def reset_tiering_manifest(log: LogAppender, machine: LogMachine, raft_start: LogIndex) -> None:
     """Make a tiered partition forget the old cluster's objects. Its restored log, from `raft_start` on, has all their
     readable records, and the new cluster uploads them to its own folder.
     """
     if isinstance(machine, PartitionMachine) and machine.manifest.next_index:
         reset = partitions.ResetManifestCommand(raft_start)
-        log.add(EntryKind.COMMAND, partitions.version_of(reset), partitions.encode(reset))
+        log.add(EntryKind.COMMAND, partitions.required_entry_version(reset), partitions.encode(reset))
 
 
-def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:
+def _transaction_reset_changes(
+    machine: TransactionsMachine, outcomes: Outcomes
+) -> Iterator[tuple[str, transactions.Change]]:
     """Yield the commands that reset a restored transaction coordinator: abort open transactions, and forget each
     transactional id whose state disagrees with its participants.
 
@@ -122,18 +124,21 @@ def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> It
     for name, row in sorted(machine.transactions.items()):
         is_open = row.state is State.OPEN
         end = row.ended
-        keeps_epoch = not is_open and end is not None and end.is_of(row.producer_id, row.epoch)
+        keeps_epoch = not is_open and end is not None and end.belongs_to(row.producer_id, row.epoch)
         is_forgotten = name in outcomes.outdated or ((is_open or keeps_epoch) and row.epoch + 1 >= EPOCH_MAX)
         if is_open:
             yield name, transactions.Abort(ProducerId(0))
             if is_forgotten:
-                yield name, transactions.Finish(row.producer_id, row.epoch)
+                yield name, transactions.MarkComplete(row.producer_id, row.epoch)
         elif end is not None and row.state.is_ending and (is_forgotten or keeps_epoch):
-            yield name, transactions.Finish(end.producer_id, end.epoch, end.number)  # The restore writes the markers.
+            yield (
+                name,
+                transactions.MarkComplete(end.producer_id, end.epoch, end.number),
+            )  # The restore writes the markers.
         if is_forgotten:
-            yield name, transactions.Forget(machine.log_tick)
+            yield name, transactions.ExpireId(machine.log_tick)
         elif keeps_epoch:
-            yield name, transactions.TakeOver(row.timeout_ms, ProducerId(0))
+            yield name, transactions.TakeOverId(row.timeout_ms, ProducerId(0))
 
 
 def adapt_consumer_groups(
@@ -156,7 +161,9 @@ def adapt_consumer_groups(
         for key, position in pending.items() if commit else ():
             offsets[name][key] = max(position, offsets[name].get(key, position), key=lambda position: position.offset)
     for name, group in sorted(machine.groups.items()):
-        changes += [(name, groups.Expire(member_id, "the cluster was restored")) for member_id in sorted(group.members)]
+        changes += [
+            (name, groups.ExpireMember(member_id, "the cluster was restored")) for member_id in sorted(group.members)
+        ]
         ahead = tuple(
             (key, replace(position, offset=ends[key]))
             for key, position in sorted(offsets[name].items())

@@ -23,7 +23,7 @@ from raftmq.core.metadata.placement import Candidate, place_replicas
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.node.backup.transaction_outcomes import Outcomes
-from raftmq.node.controller.cluster_bootstrap import Formation, cluster_id_of
+from raftmq.node.controller.cluster_bootstrap import ClusterIdentity, cluster_id_of
 from raftmq.node.controller.control_loop import registration
 from raftmq.node.controller.first_start import SKIPPED_IDS_MIN
 
@@ -40,7 +40,7 @@ duplicates of the other's, and dropped. ``common.auth.producer_id_ownership`` as
 class RestorePlan:
     """The identity, disks and metadata of a restored cluster, on which all hosts agree."""
 
-    formation: Formation
+    formation: ClusterIdentity
     disks: Mapping[NodeId, ReplicaId]
     """The disk of every node in cluster.yml."""
     controller: Membership
@@ -76,15 +76,15 @@ def plan(
     disks = _derive_disk_ids(backup_id, restore_id, cluster)
     voters = tuple(disks[node] for node in cluster.initial_voters)
     cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)
-    formation = Formation(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms, backup_ms)
+    formation = ClusterIdentity(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms, backup_ms)
     story = _EventLog(image)
     for topic in gone:
         story.add(events.TopicDeleted(topic.topic_id))
     if len(disks) > len(cluster.nodes) and image.cluster_version < PROCESSES:
         story.add(events.ClusterVersionRaised(PROCESSES))  # older releases cannot read the registration of a process
-    _end_operations(story, wall_ms)
+    _cancel_running_operations(story, wall_ms)
     _replace_nodes(story, cluster, disks, wall_ms)
-    _assign(story, cluster, disks)
+    _assign_replicas(story, cluster, disks)
     if restored_ms:  # This event must be the last: ``first_start`` recognizes it.
         skipped = min(SKIPPED_IDS_MIN + max(0, restored_ms - wall_ms) // 1000 * SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX)
         story.add(events.ProducerIdsAllocated(voters[0].node, story.image.next_producer_id, skipped))
@@ -122,7 +122,7 @@ def _derive_disk_ids(backup_id: str, restore_id: str, cluster: ClusterConfig) ->
     return disks
 
 
-def _end_operations(story: _EventLog, wall_ms: int) -> None:
+def _cancel_running_operations(story: _EventLog, wall_ms: int) -> None:
     """Cancel the replica moves and cluster operations that were in progress during the backup, because their source and
     target disks no longer exist.
     """
@@ -139,19 +139,19 @@ def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[Node
     fenced are taken back into use."""
     for node in sorted(story.image.nodes.keys() - disks.keys()):
         node_record = story.image.nodes[node]
-        _record_operation(
+        _record_node_operation(
             story, OperationKind.REMOVE_NODE, node_record.id, (node_record.peer_host, node_record.peer_port), wall_ms
         )
     for node, disk in sorted(disks.items()):
         known_before = story.image.nodes.get(node)
         story.add(registration(cluster.node(node), disk, BootCount(0)))  # the node reports its version later
         if known_before is not None and known_before.leaving:
-            _record_operation(story, OperationKind.ADD_NODE, disk, ("", 0), wall_ms)
+            _record_node_operation(story, OperationKind.ADD_NODE, disk, ("", 0), wall_ms)
         if known_before is not None and known_before.fenced:
             story.add(events.NodeUnfenced(node))
 
 
-def _record_operation(
+def _record_node_operation(
     story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int
 ) -> None:
     """Add or remove a node in the restored metadata, by recording the start and end events of that administrative
@@ -164,7 +164,7 @@ def _record_operation(
     )
 
 
-def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId]) -> None:
+def _assign_replicas(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId]) -> None:
     """Assign all partitions to nodes. A topic's replicas stay on the nodes with the same ids. If one of these nodes
     does not exist any more or now shares a host with another replica, new nodes are chosen for all partitions of the
     topic, with as many replicas as before or, if there are fewer hosts, as many as there are hosts."""
@@ -180,10 +180,10 @@ def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, Rep
             placed = place_replicas(candidates, len(old), replicas, remaining)
         for partition, assigned in zip(topic.partitions, placed, strict=True):
             story.add(events.AssignmentChanged(partition.group, tuple(assigned)))
-        _keep_writable(story, topic, min(len(assigned) for assigned in placed))
+        _fit_min_in_sync_replicas(story, topic, min(len(assigned) for assigned in placed))
 
 
-def _keep_writable(story: _EventLog, topic: TopicRecord, replicas: int) -> None:
+def _fit_min_in_sync_replicas(story: _EventLog, topic: TopicRecord, replicas: int) -> None:
     """Set `min_in_sync_replicas` to the majority if it does not fit the number of replicas. Above that number, every
     write would be rejected. It is below the majority if replicas were being removed during the backup."""
     if not majority(replicas) <= topic.settings.min_in_sync_replicas <= replicas:

@@ -30,16 +30,21 @@ from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_tail
+from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionFileReader, read_tail
 from raftmq.node.backup.file_format import NoBackup
-from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion, reset_manifest
+from raftmq.node.backup.restore_log_fixups import (
+    LogAppender,
+    adapt_log_to_new_cluster,
+    promote_if_topic_writable,
+    reset_tiering_manifest,
+)
 from raftmq.node.backup.restore_plan import RestorePlan, plan
 from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY
 from raftmq.node.io_interfaces import (
+    PutCompacted,
     PutEntries,
-    PutHeld,
-    PutNode,
+    PutNodeValue,
     PutReplica,
     PutState,
     ReplicaRow,
@@ -125,7 +130,7 @@ class RestoredNode:
     bytes: int
 
 
-def check_vacant(directory: Path) -> None:
+def check_directory_empty(directory: Path) -> None:
     """Raise StorageRefused if the directory is not empty."""
     try:
         names = set(os.listdir(directory)) - {"lost+found"}
@@ -145,7 +150,7 @@ def check_vacant(directory: Path) -> None:
         )
 
 
-def check_room(backup: Backup, plan: RestorePlan, directories: Mapping[NodeId, Path]) -> None:
+def check_disk_space(backup: Backup, plan: RestorePlan, directories: Mapping[NodeId, Path]) -> None:
     """Raise StorageRefused if a file system is too small for the nodes whose `directories` it holds."""
     needed: Counter[int] = Counter()
     for node, directory in directories.items():
@@ -174,7 +179,7 @@ def restore_node(
     Raises DamagedBackup, StorageRefused, StorageError, OSError. After an error the directory cannot be used, and nodes
     refuse to start on it.
     """
-    check_vacant(directory)
+    check_directory_empty(directory)
     unfinished = directory / UNFINISHED
     begin_initialization(unfinished, plan.disks[node].store)
     directory.chmod(0o700)
@@ -200,7 +205,7 @@ def fill(
     me = plan.disks[node]
     writer = BulkWriter(store, on_progress)
     _write_metadata(writer, backup, plan)
-    held = _write_empty(writer, backup, plan, me)
+    held = _write_empty_replicas(writer, backup, plan, me)
     ends = backup.ends()
     gap = RestoreGap(plan.formation.backup_ms, plan.formation.restored_ms)
     for partition in backup.partitions:
@@ -209,7 +214,7 @@ def fill(
         if me not in members.all:
             continue
         held += 1
-        parts = PartitionParts(backup.directory, partition, Generation(group + 1))
+        parts = PartitionFileReader(backup.directory, partition, Generation(group + 1))
         for ops in parts.entries():
             writer.write(ops)
         snapshot, end = parts.snapshot, parts.snapshot.end
@@ -220,22 +225,24 @@ def fill(
         assert not isinstance(machine, MetadataMachine)
         log = LogAppender(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
-        adapt(log, machine, ends, plan.transactions, partition.key)
-        match_promotion(log, machine, partition.topic)
+        adapt_log_to_new_cluster(log, machine, ends, plan.transactions, partition.key)
+        promote_if_topic_writable(log, machine, partition.topic)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
-        reset_manifest(log, machine, snapshot.row(old).raft_start)
-        row = _row(snapshot.row(old), configured, members, log)
-        writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.last_ops(), PutReplica(row)])
+        reset_tiering_manifest(log, machine, snapshot.row(old).raft_start)
+        row = _restored_replica_row(snapshot.row(old), configured, members, log)
+        writer.write(
+            [PutEntries(snapshot.generation, tuple(log.added)), *snapshot.segment_summary_ops(), PutReplica(row)]
+        )
         if isinstance(machine, PartitionMachine) and machine.queues.postpone_expiry(gap):
             # This state includes the tail, whose entries could have another effect with the new expiry times.
             ops = take_state_ops(machine, snapshot.generation)
             writer.write([*ops, *(PutState(snapshot.generation, *changed) for changed in machine.queues.take_rows())])
-    writer.write([PutNode(FORMATION_KEY, plan.formation.encode())])
+    writer.write([PutNodeValue(FORMATION_KEY, plan.formation.encode())])
     store.sync()
     return held, writer.bytes
 
 
-def _write_empty(writer: BulkWriter, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
+def _write_empty_replicas(writer: BulkWriter, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
     """Write an empty replica, as for a new topic, for each of this node's partitions that is missing from the backup.
     Returns the number of replicas written.
     """
@@ -264,10 +271,15 @@ def _write_metadata(writer: BulkWriter, backup: Backup, plan: RestorePlan) -> No
     if (snapshot := backup.metadata.snapshot) is not None:
         row = snapshot.row(row)
         writer.write(backup.metadata.state_ops)
-    writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(row, configured, plan.controller, log))])
+    writer.write(
+        [
+            PutEntries(generation, tuple(log.added)),
+            PutReplica(_restored_replica_row(row, configured, plan.controller, log)),
+        ]
+    )
 
 
-def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
+def _restored_replica_row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
     """Return the stored Raft state of a restored replica, with its whole log marked as committed. `configured` is the
     log entry that sets the Raft group's membership to `members`.
     """
@@ -287,7 +299,7 @@ class BulkWriter:
     def __init__(self, store: Store, on_progress: Callable[[int], None]) -> None:
         self._store = store
         self._on_progress = on_progress
-        self._unsynced = 0
+        self._unsynced_bytes = 0
         self.bytes = 0
 
     def write(self, ops: Sequence[WriteOp]) -> None:
@@ -299,10 +311,10 @@ class BulkWriter:
                 self._store.sync()
                 time.sleep(STALL_PAUSE_S)
         size = sum(entry.size for op in ops if isinstance(op, PutEntries) for entry in op.entries)
-        size += sum(len(value or b"") for op in ops if isinstance(op, PutHeld) for _, value in op.rows)
+        size += sum(len(value or b"") for op in ops if isinstance(op, PutCompacted) for _, value in op.rows)
         self.bytes += size
-        self._unsynced += size
+        self._unsynced_bytes += size
         self._on_progress(size)
-        if self._unsynced >= SYNC_BYTES:
+        if self._unsynced_bytes >= SYNC_BYTES:
             self._store.sync()
-            self._unsynced = 0
+            self._unsynced_bytes = 0

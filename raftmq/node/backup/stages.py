@@ -62,7 +62,7 @@ def _dead_letter_hops(image: MetadataImage) -> Counter[str]:
     return hops
 
 
-def with_added(
+def stages_for_added_partitions(
     image: MetadataImage, taken: Sequence[PartitionTask], *, with_new_topics: bool
 ) -> list[list[PartitionTask]]:
     """Return the lists of partitions to read next, in order, because partitions were added during the backup, or an

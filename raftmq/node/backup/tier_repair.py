@@ -13,15 +13,15 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.manifest import RemoteSegment
-from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, read_machine
+from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, rebuild_state_machine
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 from raftmq.node.object_store.interface import ObjectStore, StoreUnavailable
 from raftmq.node.tiering import layout, segment_object
-from raftmq.node.tiering.bucket import Bucket, Compute
+from raftmq.node.tiering.bucket import Bucket, OffLoopRunner
 
 
 @frozen
-class Repair:
+class LostObject:
     """An object that was missing or damaged."""
 
     topic: str
@@ -32,7 +32,9 @@ class Repair:
     """False if the backup lacks its entries too."""
 
 
-async def repair(backup: Backup, store: ObjectStore, compute: Compute = asyncio.to_thread) -> AsyncIterator[Repair]:
+async def repair(
+    backup: Backup, store: ObjectStore, compute: OffLoopRunner = asyncio.to_thread
+) -> AsyncIterator[LostObject]:
     """Read all objects that the backup lists, and yield those that were lost.
 
     Raises NoBackup if the backup's cluster has not used `store`, DamagedBackup and ObjectStoreError.
@@ -42,40 +44,40 @@ async def repair(backup: Backup, store: ObjectStore, compute: Compute = asyncio.
         raise NoBackup(f"the cluster of this backup, {cluster_id}, has no tiered objects in {store.url}")
     bucket = Bucket(store, cluster_id, compute, cache_bytes=0)
     for held in backup.partitions:
-        machine = read_machine(backup.directory, held)
+        machine = rebuild_state_machine(backup.directory, held)
         if not isinstance(machine, PartitionMachine) or machine.manifest.cluster_id != cluster_id:
             continue
-        log = _Log(backup, held)
-        for segment in machine.manifest.after_offset(machine.log_start_offset):
-            if await bucket.problem(held.partition.group, segment, whole=True):
-                if content := log.object_of(segment):
+        log = _SegmentRebuilder(backup, held)
+        for segment in machine.manifest.segments_after_offset(machine.log_start_offset):
+            if await bucket.diagnose_segment(held.partition.group, segment, whole=True):
+                if content := log.build_object(segment):
                     try:
                         await bucket.put(held.partition.group, segment, content)
                     except CorruptEntry as error:
                         raise StoreUnavailable(str(error)) from error
                 offsets = segment.first_offset, segment.next_offset
-                yield Repair(held.topic.name, held.partition.partition, *offsets, is_stored=bool(content))
+                yield LostObject(held.topic.name, held.partition.partition, *offsets, is_stored=bool(content))
 
 
-class _Log:
+class _SegmentRebuilder:
     """Reads a partition's entries once, for segments in ascending order."""
 
     def __init__(self, backup: Backup, held: PartitionContents) -> None:
         self._entries = read_entries(backup.directory, held)
-        self._next: LogEntry | None = None
+        self._next_entry: LogEntry | None = None
 
-    def object_of(self, segment: RemoteSegment) -> bytes:
+    def build_object(self, segment: RemoteSegment) -> bytes:
         """Return the segment's object, or no bytes if the log lacks some of its entries."""
         entries = []
-        while (entry := self._next or next(self._entries, None)) is not None:
-            self._next = entry if entry.index > segment.last_index else None
-            if self._next is not None:
+        while (entry := self._next_entry or next(self._entries, None)) is not None:
+            self._next_entry = entry if entry.index > segment.last_index else None
+            if self._next_entry is not None:
                 break
             if entry.index >= segment.first_index:
                 entries.append(entry)
         if len(entries) != segment.last_index - segment.first_index + 1:
             return b""
         try:
-            return segment_object.rebuild(segment, entries)
+            return segment_object.rebuild_from_entries(segment, entries)
         except CorruptEntry as error:
             raise DamagedBackup(str(error)) from error

@@ -34,7 +34,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
-from raftmq.node.backup.backup_reader import Backup, PartitionContents, open_backup, read_entries, read_machine
+from raftmq.node.backup.backup_reader import Backup, PartitionContents, open_backup, read_entries, rebuild_state_machine
 from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
@@ -86,10 +86,10 @@ class _Producer:
     """Whether each marker commits. They are only collected for producers with an open transaction."""
 
     @property
-    def open_in(self) -> dict[Participant, TransactionBoundary]:
+    def open_by_participant(self) -> dict[Participant, TransactionBoundary]:
         return {where: step.position for where, step in self.steps.items() if step.phase is Phase.WROTE}
 
-    def has_ended(self, where: Participant, decision: _Decision) -> bool:
+    def has_applied_decision(self, where: Participant, decision: _Decision) -> bool:
         step = self.steps.get(where)
         # Cluster version 10 does not number the commits and aborts that keep the epoch.
         if decision.end == (decision.epoch, 0):
@@ -109,32 +109,32 @@ def resolve(backup: Backup) -> Outcomes:
 class _Resolver:
     def __init__(self, backup: Backup) -> None:
         self._backup = backup
-        self._is_consistent = backup.manifest.has_consistent_cut
+        self._has_consistent_cut = backup.manifest.has_consistent_cut
         self._producers: dict[ProducerId, _Producer] = {}
         self._last_entry_ms: dict[Participant, int] = {}
         self._commits: dict[tuple[Participant, ProducerId], TransactionBoundary] = {}
-        self._outdated = set[str]()
-        self._partial = set[str]()
-        self._unverified = set[str]()
+        self._outdated_transactional_ids = set[str]()
+        self._partly_committed_ids = set[str]()
+        self._unverified_commit_ids = set[str]()
 
     def run(self) -> Outcomes:
         for held in self._backup.partitions:
-            machine = read_machine(self._backup.directory, held)
+            machine = rebuild_state_machine(self._backup.directory, held)
             self._last_entry_ms[held.key] = machine.wall_ms
             for where, producer_id, step in participant_steps(machine, held.key):
                 self._producer(producer_id).steps[where] = step
             if isinstance(machine, TransactionsMachine):
-                if not self._is_consistent:
+                if not self._has_consistent_cut:
                     self._read_decisions(held)
                 for name, row in machine.transactions.items():
-                    self._add_row(name, row, machine.wall_ms - (machine.log_tick - row.used_tick))
-        if not self._is_consistent:
+                    self._add_coordinator_state(name, row, machine.wall_ms - (machine.log_tick - row.used_tick))
+        if not self._has_consistent_cut:
             self._read_markers()
         for producer_id, producer in self._producers.items():
-            self._decide(producer_id, producer)
-        partial = tuple(sorted(self._partial))
-        unverified = tuple(sorted(self._unverified - self._partial))
-        return Outcomes(self._commits, frozenset(self._outdated), partial, unverified)
+            self._decide_producer_outcomes(producer_id, producer)
+        partial = tuple(sorted(self._partly_committed_ids))
+        unverified = tuple(sorted(self._unverified_commit_ids - self._partly_committed_ids))
+        return Outcomes(self._commits, frozenset(self._outdated_transactional_ids), partial, unverified)
 
     def _producer(self, producer_id: int) -> _Producer:
         return self._producers.setdefault(ProducerId(producer_id), _Producer())
@@ -148,7 +148,7 @@ class _Resolver:
         participant was added counts as the decision.
         """
         opened: dict[str, tuple[int, int, set[Participant]]] = {}
-        for name, change, wall_ms in self._changes(held):
+        for name, change, wall_ms in self._read_coordinator_changes(held):
             if isinstance(change, commands.Enlist):
                 past = self._producer(change.producer_id).decisions
                 if not past or change.producer_epoch >= past[-1].end.epoch:
@@ -170,13 +170,13 @@ class _Resolver:
                 commit = isinstance(change, commands.End) and change.commit
                 producer.decisions.append(_Decision(epoch, end, commit, enlisted, wall_ms))
 
-    def _changes(self, held: PartitionContents) -> Iterator[tuple[str, commands.Change, int]]:
+    def _read_coordinator_changes(self, held: PartitionContents) -> Iterator[tuple[str, commands.Change, int]]:
         for entry in read_entries(self._backup.directory, held):
             command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
             if isinstance(command, commands.Changes):
                 yield from ((name, change, entry.wall_ms) for name, change in command.changes)
 
-    def _add_row(self, name: str, row: Transaction, used_ms: int) -> None:
+    def _add_coordinator_state(self, name: str, row: Transaction, used_ms: int) -> None:
         """Add a transactional id's state from the coordinator's snapshot, and use it to correct the commit and abort
         decisions that were inferred from the coordinator's log.
         """
@@ -201,15 +201,17 @@ class _Resolver:
 
     def _read_markers(self) -> None:
         """Collect the commit and abort markers of the producers that have an open transaction in any partition."""
-        wanted = {producer_id: producer for producer_id, producer in self._producers.items() if producer.open_in}
-        used = {self._log_of(where) for producer in wanted.values() for where in producer.steps}
+        wanted = {
+            producer_id: producer for producer_id, producer in self._producers.items() if producer.open_by_participant
+        }
+        used = {self._partition_of_participant(where) for producer in wanted.values() for where in producer.steps}
         for held in self._backup.partitions:
             if held.key in used:
-                for producer_id, position, commit in _markers(self._backup, held):
+                for producer_id, position, commit in _read_transaction_markers(self._backup, held):
                     if producer_id in wanted:
                         wanted[producer_id].markers[position] = commit
 
-    def _log_of(self, where: Participant) -> Participant:
+    def _partition_of_participant(self, where: Participant) -> Participant:
         """Return the partition whose log stores a transaction participant (a partition or a consumer group)."""
         topic = self._backup.metadata.image.topics.get(GROUPS_TOPIC)
         if not isinstance(where, str) or topic is None:
@@ -218,33 +220,33 @@ class _Resolver:
 
     # -- deciding ----------------------------------------------------------------------------------------------------
 
-    def _decide(self, producer_id: ProducerId, producer: _Producer) -> None:
+    def _decide_producer_outcomes(self, producer_id: ProducerId, producer: _Producer) -> None:
         name = producer.name or f"producer {producer_id}"
-        undecided = producer.open_in
+        undecided = producer.open_by_participant
         for decision in producer.decisions:
-            waiting = {where for where in decision.participants if not producer.has_ended(where, decision)}
+            waiting = {where for where in decision.participants if not producer.has_applied_decision(where, decision)}
             open_in = {where for where in waiting if where in undecided and undecided[where].epoch == decision.epoch}
             for where in open_in:
                 del undecided[where]
             if not producer.markers.get(decision.end, decision.commit):
                 continue
             is_applied = waiting != decision.participants
-            is_lacking = not self._is_consistent and any(
-                self._lacks_marker(where, decision) for where in waiting - open_in
+            is_lacking = not self._has_consistent_cut and any(
+                self._predates_transaction(where, decision) for where in waiting - open_in
             )
-            is_in_time = self._is_consistent or decision.wall_ms <= self._backup.manifest.began_ms
+            is_in_time = self._has_consistent_cut or decision.wall_ms <= self._backup.manifest.began_ms
             if is_applied or (is_in_time and not is_lacking):
-                self._commit(producer_id, name, dict.fromkeys(open_in, decision.end))
+                self._record_commits(producer_id, name, dict.fromkeys(open_in, decision.end))
                 if is_lacking:
-                    self._partial.add(name)
+                    self._partly_committed_ids.add(name)
             elif waiting and decision is producer.decisions[-1]:
-                self._outdated.add(name)
+                self._outdated_transactional_ids.add(name)
         self._decide_by_markers(producer_id, name, producer, undecided)
         if producer.coordinator and any(
             step.position > producer.coordinator.position for step in producer.steps.values()
         ):
-            self._outdated.add(name)
-            self._unverified.add(name)
+            self._outdated_transactional_ids.add(name)
+            self._unverified_commit_ids.add(name)
 
     def _decide_by_markers(
         self,
@@ -264,25 +266,29 @@ class _Resolver:
                 # If the epoch stays, the ends that the coordinator has passed may be those of earlier transactions.
                 ends = [end for end in ends if not end.number or end > producer.coordinator.position]
             if ends and producer.markers[min(ends)]:
-                self._commit(producer_id, name, {where: min(ends)})
+                self._record_commits(producer_id, name, {where: min(ends)})
 
-    def _commit(self, producer_id: ProducerId, name: str, ends: Mapping[Participant, TransactionBoundary]) -> None:
+    def _record_commits(
+        self, producer_id: ProducerId, name: str, ends: Mapping[Participant, TransactionBoundary]
+    ) -> None:
         self._commits.update({(where, producer_id): end for where, end in ends.items()})
-        if ends and not self._is_consistent:
-            self._unverified.add(name)
+        if ends and not self._has_consistent_cut:
+            self._unverified_commit_ids.add(name)
 
-    def _lacks_marker(self, where: Participant, decision: _Decision) -> bool:
+    def _predates_transaction(self, where: Participant, decision: _Decision) -> bool:
         """Return whether the backup of a partition or consumer group is missing a transaction's writes, because it was
         taken before they arrived. Call this only for a participant that has no trace of the transaction.
 
         This is false if the participant was deleted, is reported as missing, or has run long enough since the
         transaction to forget the producer.
         """
-        last_entry_ms = self._last_entry_ms.get(self._log_of(where))
+        last_entry_ms = self._last_entry_ms.get(self._partition_of_participant(where))
         return last_entry_ms is not None and last_entry_ms < decision.wall_ms + EXPIRY_MS // 2
 
 
-def _markers(backup: Backup, held: PartitionContents) -> Iterator[tuple[ProducerId, TransactionBoundary, bool]]:
+def _read_transaction_markers(
+    backup: Backup, held: PartitionContents
+) -> Iterator[tuple[ProducerId, TransactionBoundary, bool]]:
     """Yield the markers in the log of a partition or of a group coordinator, and whether each one commits."""
     for entry in read_entries(backup.directory, held):
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:

@@ -113,7 +113,7 @@ def coordinator_steps(row: Transaction) -> dict[ProducerId, TransactionStep]:
         if end is None
         else {end.producer_id: TransactionStep(TransactionBoundary(end.epoch_after, end.number), phase)}
     )
-    number = end.number if end is not None and end.is_of(row.producer_id, row.epoch) else 0
+    number = end.number if end is not None and end.belongs_to(row.producer_id, row.epoch) else 0
     steps[row.producer_id] = TransactionStep(
         TransactionBoundary(row.epoch, number), Phase.OPENED if row.state is State.OPEN else phase
     )

@@ -12,17 +12,28 @@ from typing import Any
 
 from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.cross_protocol_queues import keeps_topic
+from raftmq.core.metadata.cross_protocol_queues import must_keep_topic
 from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS, TIERED_STORAGE
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms, expect_at_most, expect_set
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    LeaderTarget,
+    MethodHandler,
+    controller_handler,
+    unary,
+)
+from raftmq.node.broker.dispatch.request_validation import (
+    OFFSET_MAX,
+    expect_at_most,
+    expect_fields_set,
+    read_duration_ms,
+)
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.queues.groups import settings_of
+from raftmq.node.broker.queues.groups import settings_from_proto
 from raftmq.node.net.interceptor import to_client_error
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2
@@ -46,20 +57,20 @@ class AdminService:
             create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new)
         )
         alter = self._view.require_controller_version(alter, AMQP, _uses_version_11_settings)
-        create = self._view.require_controller_version(create, REPLICA_ASSIGNMENTS, _assignments)
+        create = self._view.require_controller_version(create, REPLICA_ASSIGNMENTS, _replica_assignments)
         create = self._view.require_controller_version(create, MIRRORS, lambda request: request.mirror_source)
         create = self._view.require_controller_version(create, TIERED_STORAGE, lambda request: request.tiered)
         alter = self._view.require_controller_version(alter, TIERED_STORAGE, lambda request: request.tiered)
-        alter = self._view.require_controller_version(alter, REPLICA_ASSIGNMENTS, _assignments)
+        alter = self._view.require_controller_version(alter, REPLICA_ASSIGNMENTS, _replica_assignments)
         return [
             self._view.require_controller_version(create, SQS, lambda request: request.sqs_settings),
             unary(rpc_methods.CREATE_TOPICS, self.create_topics),
             self._view.require_controller_version(alter, SQS, lambda request: request.sqs_settings),
-            self._view.require_controller_version(delete, SHARED_QUEUES, self._keeps_topic),
+            self._view.require_controller_version(delete, SHARED_QUEUES, self._is_topic_kept_on_delete),
             unary(rpc_methods.LIST_TOPICS, self.list_topics),
-            unary(rpc_methods.DESCRIBE_TOPIC, self.describe_topic, target=self._touch_target),
-            unary(rpc_methods.DELETE_RECORDS, self.delete_records, target=self._deletion_target),
-            unary(rpc_methods.SET_QUOTA, self.set_quota, target=_quota_target),
+            unary(rpc_methods.DESCRIBE_TOPIC, self.describe_topic, target=self._route_describe_topic),
+            unary(rpc_methods.DELETE_RECORDS, self.delete_records, target=self._route_delete_records),
+            unary(rpc_methods.SET_QUOTA, self.set_quota, target=_route_set_quota),
             controller_handler(rpc_methods.DELETE_QUOTA, self.delete_quota),
             unary(rpc_methods.LIST_QUOTAS, self.list_quotas),
         ]
@@ -70,7 +81,7 @@ class AdminService:
         self, request: admin_pb2.CreateTopicRequest, context: CallContext
     ) -> admin_pb2.CreateTopicResponse:
         settings: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
-        groups = _queue_groups(request)
+        groups = _parse_queue_groups(request)
         transient = self._view.routing.transient
         if transient is not None and await transient.exists(request.name):
             raise InvalidArgument(f"the name {request.name} is in use by a transient AMQP queue", field="name")
@@ -82,7 +93,7 @@ class AdminService:
                 TopicSettings(**settings),
                 groups,
                 request.leader_node_id,
-                _assignments(request),
+                _replica_assignments(request),
                 states_retention=request.HasField("retention"),
                 mirror_source=request.mirror_source,
             ),
@@ -111,7 +122,7 @@ class AdminService:
 
         async def create_each(positions: Iterator[int]) -> None:
             for position in positions:
-                results[position] = await self._create_one(request.topics[position], inner)
+                results[position] = await self._create_one_topic(request.topics[position], inner)
 
         for turn in _creation_batches(request.topics):
             shared = iter(turn)
@@ -121,7 +132,7 @@ class AdminService:
             results=[result for _, result in sorted(results.items())],
         )
 
-    async def _create_one(
+    async def _create_one_topic(
         self, request: admin_pb2.CreateTopicRequest, context: CallContext
     ) -> admin_pb2.CreateTopicResult:
         """Create one topic of a batch. Errors are returned in the result instead of being raised."""
@@ -142,16 +153,16 @@ class AdminService:
             request.partitions if request.HasField("partitions") else None,
             request.replication_factor if request.HasField("replication_factor") else None,
             request.expected_version,
-            _assignments(request),
+            _replica_assignments(request),
         )
         topic = await self._view.controller.alter_topic(
             alteration, context.cap_to_remaining(_alter_limit_ms(request)), validate_only=request.validate_only
         )
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
 
-    def _keeps_topic(self, request: admin_pb2.DeleteTopicRequest) -> bool:
+    def _is_topic_kept_on_delete(self, request: admin_pb2.DeleteTopicRequest) -> bool:
         image = self._view.image
-        return request.name in image.topics and keeps_topic(image, image.topics[request.name], request.protocol)
+        return request.name in image.topics and must_keep_topic(image, image.topics[request.name], request.protocol)
 
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
@@ -175,14 +186,14 @@ class AdminService:
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
-    def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
+    def _route_describe_topic(self, request: admin_pb2.DescribeTopicRequest) -> LeaderTarget | None:
         """Route a DescribeTopic request to the controller leader if it must reset the idle timer of a topic that is
         deleted when unused. Return None if this node can answer it.
         """
         topic = self._view.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.unused_ms or self._view.controller.controller() is None:
             return None
-        return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+        return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def _reset_idle_timer(self, name: str, context: CallContext) -> None:
         """Reset the idle timer of a topic that is deleted automatically when it is unused.
@@ -204,11 +215,11 @@ class AdminService:
         topic = self._view.topic_info(self._view.topic(request.name, "name"))
         return admin_pb2.DescribeTopicResponse(header=self._view.controller_header(), topic=topic)
 
-    def _deletion_target(self, request: admin_pb2.DeleteRecordsRequest) -> Target:
+    def _route_delete_records(self, request: admin_pb2.DeleteRecordsRequest) -> LeaderTarget:
         topic = self._view.topic(request.topic)
-        expect_set(request, "partition", "before_offset")
+        expect_fields_set(request, "partition", "before_offset")
         expect_at_most(OFFSET_MAX, request.before_offset, "before_offset")
-        return Target(self._view.partition(topic, request.partition).group, _timeout_ms(request))
+        return LeaderTarget(self._view.partition(topic, request.partition).group, _timeout_ms(request))
 
     async def delete_records(
         self, request: admin_pb2.DeleteRecordsRequest, context: CallContext
@@ -244,7 +255,9 @@ class AdminService:
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 
 
-def _assignments(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> Sequence[Sequence[int]]:
+def _replica_assignments(
+    request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest,
+) -> Sequence[Sequence[int]]:
     return tuple(tuple(assignment.node_ids) for assignment in request.assignments)
 
 
@@ -253,12 +266,12 @@ def _uses_version_11_settings(request: admin_pb2.CreateTopicRequest | admin_pb2.
     return bool(request.amqp_settings or request.unused.ByteSize())
 
 
-def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
+def _parse_queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
     """Validate and convert the work queues (queue groups) of a CreateTopic request."""
     groups = []
     for position, group in enumerate(request.queue_groups):
         try:
-            groups.append((group.name, settings_of(group.settings)))
+            groups.append((group.name, settings_from_proto(group.settings)))
         except InvalidArgument as error:
             error.field = f"queue_groups[{position}].{error.field}"
             raise
@@ -282,9 +295,9 @@ def _creation_batches(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterato
         yield turn
 
 
-def _quota_target(request: admin_pb2.SetQuotaRequest) -> Target:
-    expect_set(request, "quota")
-    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+def _route_set_quota(request: admin_pb2.SetQuotaRequest) -> LeaderTarget:
+    expect_fields_set(request, "quota")
+    return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
 
 def _alter_limit_ms(request: admin_pb2.AlterTopicRequest) -> int:
@@ -296,4 +309,4 @@ def _alter_limit_ms(request: admin_pb2.AlterTopicRequest) -> int:
 
 
 def _timeout_ms(request: admin_pb2.CreateTopicRequest | admin_pb2.DeleteRecordsRequest) -> int:
-    return duration_ms(request, "timeout", DECISION_LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)
+    return read_duration_ms(request, "timeout", DECISION_LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)

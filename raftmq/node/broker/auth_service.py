@@ -16,7 +16,7 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.auth.access_keys import derive_secret, new_key_id
 from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
-from raftmq.common.auth.authentication import Authenticator, SignedIn
+from raftmq.common.auth.authentication import Authenticator, LoginResult
 from raftmq.common.auth.scram import MECHANISMS, Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP
@@ -26,12 +26,12 @@ from raftmq.core.metadata.users import (
     SECRET_BYTES,
     AccessKeyMade,
     Users,
+    add_access_key,
     alter_verifiers,
     check_name,
-    copy_key,
     delete_user,
     end_session,
-    make_key,
+    import_access_key,
     set_user,
     withdraw_key,
 )
@@ -40,9 +40,9 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
+    LeaderTarget,
     MethodHandler,
     StreamHandler,
-    Target,
     controller_handler,
     unary,
 )
@@ -71,7 +71,7 @@ class AccessService:
         self._view = view
         self._authenticator = authenticator
         self._authorizer = authorizer
-        self._authorities = authorities
+        self._trusted_client_cas = authorities
 
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
@@ -85,8 +85,8 @@ class AccessService:
             controller_handler(rpc_methods.CREATE_ACCESS_KEY, self.create_key),
             controller_handler(rpc_methods.DELETE_ACCESS_KEY, self.delete_key, key_id="access key"),
             unary(rpc_methods.LIST_ACCESS_KEYS, self.list_keys),
-            unary(rpc_methods.ADD_RULES, self.add_rules, target=_rules_target),
-            unary(rpc_methods.REMOVE_RULES, self.remove_rules, target=_rules_target),
+            unary(rpc_methods.ADD_RULES, self.add_rules, target=_route_acl_change),
+            unary(rpc_methods.REMOVE_RULES, self.remove_rules, target=_route_acl_change),
             unary(rpc_methods.LIST_RULES, self.list_rules),
         ]
 
@@ -123,10 +123,10 @@ class AccessService:
         session.expires_at.FromSeconds(signed_in.expires_s)
         await stream.send(access_pb2.LoginResponse(data=data, session=session))
 
-    async def _log_in_with_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, SignedIn]:
+    async def _log_in_with_certificate(self, requests: AsyncIterator[Any], stream: Stream) -> tuple[bytes, LoginResult]:
         from raftmq.common.auth.certificate_login import check_assertion  # slow to import, and seldom needed
 
-        authorities = self._authorities()
+        authorities = self._trusted_client_cas()
         if not authorities:
             raise Unauthenticated("this node does not use TLS, so it has no trusted CA certificates")
         challenge = secrets.token_urlsafe(24)
@@ -186,7 +186,8 @@ class AccessService:
         await self._view.wait_until_replayed(context)
         user_table = self._view.image.users
         users = [
-            access_pb2.User(name=name, scram_credentials=_credentials(user_table, name)) for name in user_table.names()
+            access_pb2.User(name=name, scram_credentials=_scram_credentials(user_table, name))
+            for name in user_table.names()
         ]
         for user in users:
             if request.include_verifiers and user.name in user_table.by_name:
@@ -202,18 +203,18 @@ class AccessService:
         self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
     ) -> access_pb2.CreateAccessKeyResponse:
         if request.HasField("copy"):
-            return await self._copy_key(request, context)
+            return await self._copy_access_key(request, context)
         check_name(request.user, "user")
         name, seed = await self._authenticator.seeds.for_new_keys()
         key = AccessKeyMade(new_key_id(), request.user, name, int(time.time() * 1000))
-        await self._view.decide(lambda image: make_key(image, key), context)
+        await self._view.decide(lambda image: add_access_key(image, key), context)
         return access_pb2.CreateAccessKeyResponse(
             header=self._view.controller_header(),
-            key=_key_info(key, [name]),
+            key=_access_key_to_proto(key, [name]),
             secret=derive_secret(seed, key.key_id, key.user),
         )
 
-    async def _copy_key(
+    async def _copy_access_key(
         self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
     ) -> access_pb2.CreateAccessKeyResponse:
         """The caller chooses the id, so the response must not have the secret, which may be that of an existing key."""
@@ -227,9 +228,11 @@ class AccessService:
             copy.seed_fingerprint,
             created_ms,
         )
-        await self._view.decide(lambda image: copy_key(image, key), context)
+        await self._view.decide(lambda image: import_access_key(image, key), context)
         seeds = list(await self._authenticator.seeds.by_name())
-        return access_pb2.CreateAccessKeyResponse(header=self._view.controller_header(), key=_key_info(key, seeds))
+        return access_pb2.CreateAccessKeyResponse(
+            header=self._view.controller_header(), key=_access_key_to_proto(key, seeds)
+        )
 
     async def delete_key(
         self, request: access_pb2.DeleteAccessKeyRequest, context: CallContext
@@ -243,21 +246,21 @@ class AccessService:
         await self._view.wait_until_replayed(context)
         seeds = list(await self._authenticator.seeds.by_name())
         keys = (key for key in self._view.image.users.keys.values() if request.user in ("", key.user))
-        listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
+        listed = [_access_key_to_proto(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
         return access_pb2.ListAccessKeysResponse(header=self._view.controller_header(), keys=listed)
 
     # -- rules -------------------------------------------------------------------------------------------------------
 
     async def add_rules(self, request: rules_pb2.AddRulesRequest, context: CallContext) -> rules_pb2.AddRulesResponse:
-        rules = _rules_of(request)
-        has_token_users = self._authenticator.accepts_tokens
+        rules = _parse_acl_rules(request)
+        has_token_users = self._authenticator.has_token_issuers
         await self._view.decide(lambda image: add_rules(image, rules, has_token_users=has_token_users), context)
         return rules_pb2.AddRulesResponse(header=self._view.controller_header(), rules=self._existing_rules(rules))
 
     async def remove_rules(
         self, request: rules_pb2.RemoveRulesRequest, context: CallContext
     ) -> rules_pb2.RemoveRulesResponse:
-        rules = _rules_of(request)
+        rules = _parse_acl_rules(request)
         await self._view.decide(lambda image: remove_rules(image, rules), context)
         return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._existing_rules(rules))
 
@@ -284,7 +287,7 @@ class AccessService:
         )
 
 
-def _credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
+def _scram_credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
     verifiers = (users.verifier(name, mechanism) for mechanism in MECHANISMS)
     return [
         access_pb2.ScramCredential(mechanism=verifier.mechanism, iterations=verifier.iterations)
@@ -293,7 +296,7 @@ def _credentials(users: Users, name: str) -> list[access_pb2.ScramCredential]:
     ]
 
 
-def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
+def _access_key_to_proto(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
     """Convert an access key to its API description.
 
     `seeds` lists the names of this node's key derivation seeds in order.
@@ -304,7 +307,7 @@ def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
     return info
 
 
-def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
+def _parse_acl_rules(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:
     """Validate and convert the rules of a request."""
     if not 1 <= len(request.rules) <= RULES_MAX:
         raise InvalidArgument(
@@ -313,9 +316,9 @@ def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest)
     return [rule_from_proto(rule, f"rules[{position}]") for position, rule in enumerate(request.rules)]
 
 
-def _rules_target(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> Target:
-    _rules_of(request)
-    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+def _route_acl_change(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> LeaderTarget:
+    _parse_acl_rules(request)
+    return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
 
 async def _next_request(requests: AsyncIterator[Any]) -> Any:

@@ -17,19 +17,26 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
-from raftmq.node.broker.deduplication import ProduceOnce
+from raftmq.node.broker.deduplication import DeduplicatingProduce
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import (
     Answers,
     MergeAnswers,
-    complete,
+    all_responses_or_raise,
     fan_out,
     is_error,
     never_stop,
     successful_responses,
 )
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, StreamHandler, SubRequest, Target, unary
+from raftmq.node.broker.dispatch.method_table import (
+    FanOut,
+    LeaderTarget,
+    MethodHandler,
+    StreamHandler,
+    SubRequest,
+    unary,
+)
 from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView
@@ -44,7 +51,7 @@ from raftmq.version import __version__
 LIMIT_MS = 10_000
 
 
-def ask_leaders(
+def split_by_leader(
     view: MetadataView,
     wanted: Sequence[PartitionRecord],
     request_for: Callable[[Sequence[int]], Any],
@@ -58,22 +65,22 @@ def ask_leaders(
     """
 
     def plan(partitions: Sequence[PartitionRecord]) -> FanOut:
-        groups = view.by_leader(partitions)
+        groups = view.partitions_by_leader(partitions)
         parts = [
             SubRequest(request_for([partition.partition for partition in led]), target=target_of(led)) for led in groups
         ]
         return FanOut(parts, merge, LIMIT_MS, until)
 
-    def target_of(led: Sequence[PartitionRecord]) -> Target:
-        return Target(led[0].group, LIMIT_MS, reroute=partial(reroute, led))
+    def target_of(led: Sequence[PartitionRecord]) -> LeaderTarget:
+        return LeaderTarget(led[0].group, LIMIT_MS, reroute=partial(reroute, led))
 
-    def reroute(led: Sequence[PartitionRecord]) -> Target | FanOut:
-        return target_of(led) if len(view.by_leader(led)) == 1 else plan(led)
+    def reroute(led: Sequence[PartitionRecord]) -> LeaderTarget | FanOut:
+        return target_of(led) if len(view.partitions_by_leader(led)) == 1 else plan(led)
 
     return plan(wanted)
 
 
-class Offsets:
+class ListOffsetsMethod:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
@@ -93,9 +100,9 @@ class Offsets:
             part.positions[:] = [positions[number] for number in numbers] if positions else []
             return part
 
-        merge = successful_responses if request.as_far_as_known else complete
+        merge = successful_responses if request.as_far_as_known else all_responses_or_raise
         until = never_stop if request.as_far_as_known else is_error
-        return ask_leaders(self._view, wanted, of, lambda answers: self._merge_responses(merge(answers)), until)
+        return split_by_leader(self._view, wanted, of, lambda answers: self._merge_responses(merge(answers)), until)
 
     async def list_offsets(
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
@@ -106,15 +113,15 @@ class Offsets:
         positions = dict(zip(request.partitions, request.positions, strict=False))
 
         async def bounds(number: int) -> broker_pb2.PartitionOffsets:
-            return await self._bounds(topic.partitions[number], at_ms, positions.get(number), context)
+            return await self._partition_offsets(topic.partitions[number], at_ms, positions.get(number), context)
 
         def merge(answers: Answers[int, broker_pb2.PartitionOffsets]) -> list[broker_pb2.PartitionOffsets]:
-            return (successful_responses(answers) if request.as_far_as_known else []) or complete(answers)
+            return (successful_responses(answers) if request.as_far_as_known else []) or all_responses_or_raise(answers)
 
         offsets = await fan_out(request.partitions, bounds, merge, never_stop if request.as_far_as_known else is_error)
         return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=offsets)
 
-    async def _bounds(
+    async def _partition_offsets(
         self, partition: PartitionRecord, at_ms: int | None, position: int | None, context: CallContext
     ) -> broker_pb2.PartitionOffsets:
         bounds = await self._view.local_partitions.bounds(partition.group, context.cap_to_remaining(LIMIT_MS))
@@ -153,7 +160,7 @@ DEFAULT_PAGE = 1_000
 MAX_PAGE = 10_000
 
 
-class Producers:
+class ProducerMethods:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
@@ -171,7 +178,7 @@ class Producers:
         if request.producer_id == 0:
             if request.producer_epoch:
                 raise InvalidArgument("a producer epoch requires a producer id", field="producer_epoch")
-            return await self._new(request.count or 1, context)
+            return await self._allocate_producer_ids(request.count or 1, context)
         if request.count > 1:
             raise InvalidArgument("a new epoch can be requested for only one producer at a time", field="count")
         _check_producer_id(request.producer_id)
@@ -186,13 +193,13 @@ class Producers:
             count=1,
         )
 
-    async def _new(self, count: int, context: CallContext) -> broker_pb2.InitProducerResponse:
+    async def _allocate_producer_ids(self, count: int, context: CallContext) -> broker_pb2.InitProducerResponse:
         first = await self._view.controller.producer_ids.allocate(count, context.cap_to_remaining(LIMIT_MS))
         return broker_pb2.InitProducerResponse(header=self._view.controller_header(), producer_id=first, count=count)
 
-    def describe_target(self, request: broker_pb2.DescribeProducersRequest) -> FanOut:
+    def route_describe(self, request: broker_pb2.DescribeProducersRequest) -> FanOut:
         topic = self._view.topic(request.topic)
-        page = _Page.from_request(request)
+        page = _ProducerPage.from_request(request)
         if request.HasField("after"):
             self._view.partition(topic, request.after.partition, "after.partition")
         wanted = [
@@ -206,29 +213,29 @@ class Producers:
             part.partitions[:] = numbers
             return part
 
-        return ask_leaders(self._view, wanted, of, partial(self._merge, page), is_error)
+        return split_by_leader(self._view, wanted, of, partial(self._merge_pages, page), is_error)
 
     async def describe_producers(
         self, request: broker_pb2.DescribeProducersRequest, context: CallContext
     ) -> broker_pb2.DescribeProducersResponse:
         """Describe the producers of partitions that this node leads."""
         topic = self._view.topic(request.topic)
-        page = _Page.from_request(request)
+        page = _ProducerPage.from_request(request)
 
         async def describe_partition(number: int) -> broker_pb2.PartitionProducers:
             return await self._producer_page(topic.partitions[number], page, context)
 
-        producers = await fan_out(request.partitions, describe_partition, complete, is_error)
-        return self._page_of(page, producers, False)
+        producers = await fan_out(request.partitions, describe_partition, all_responses_or_raise, is_error)
+        return self._build_page_response(page, producers, False)
 
-    def _merge(
-        self, page: _Page, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
+    def _merge_pages(
+        self, page: _ProducerPage, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
     ) -> broker_pb2.DescribeProducersResponse:
         """Merge the partition leaders' pages of producers into one response.
 
         Once a page is full, all later partitions are left for the next page, whichever node leads them.
         """
-        pages = complete(answers)
+        pages = all_responses_or_raise(answers)
         by_partition: dict[int, broker_pb2.PartitionProducers] = {}
         for (part, _), answer in zip(answers, pages, strict=True):
             by_partition |= {
@@ -236,16 +243,16 @@ class Producers:
             }
             by_partition |= {partition.partition: partition for partition in answer.partitions}
         is_cut = any(answer.HasField("next") for answer in pages)
-        return self._page_of(page, [by_partition[number] for number in sorted(by_partition)], is_cut)
+        return self._build_page_response(page, [by_partition[number] for number in sorted(by_partition)], is_cut)
 
-    def _page_of(
-        self, page: _Page, candidates: list[broker_pb2.PartitionProducers], is_cut: bool
+    def _build_page_response(
+        self, page: _ProducerPage, candidates: list[broker_pb2.PartitionProducers], is_cut: bool
     ) -> broker_pb2.DescribeProducersResponse:
         partitions, following = page.split_at_limit(candidates, is_cut)
         return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
 
     async def _producer_page(
-        self, partition: PartitionRecord, page: _Page, context: CallContext
+        self, partition: PartitionRecord, page: _ProducerPage, context: CallContext
     ) -> broker_pb2.PartitionProducers:
         """Return one page of a partition's producers, after a quorum has confirmed that this node is the leader.
 
@@ -259,7 +266,7 @@ class Producers:
         remembered = replica.machine.producers
         machine = replica.machine
         answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
-        for producer, state in page.of_partition(partition.partition, machine):
+        for producer, state in page.select_producers(partition.partition, machine):
             info = answer.producers.add(producer_id=producer, producer_epoch=state.epoch)
             if state.batches:  # otherwise it has only taken part in finished transactions
                 last = state.batches[-1]
@@ -279,7 +286,7 @@ def _check_producer_id(producer: int) -> None:
 
 
 @frozen
-class _Page:
+class _ProducerPage:
     """The page of producers that a DescribeProducers request selects."""
 
     size: int
@@ -300,7 +307,7 @@ class _Page:
         size = request.page_size or DEFAULT_PAGE
         return cls(size, ProducerId(request.producer_id), request.after.partition, request.after.producer_id)
 
-    def of_partition(self, partition: int, machine: PartitionMachine) -> list[tuple[ProducerId, ProducerState]]:
+    def select_producers(self, partition: int, machine: PartitionMachine) -> list[tuple[ProducerId, ProducerState]]:
         """Return the producers of one partition that belong on this page, in id order. One more than the page size may
         be returned, to show that another page follows.
         """
@@ -359,26 +366,35 @@ class BrokerService:
     def __init__(self, view: MetadataView, facts: ServerFacts, clock: Clock, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._clock = clock
-        self._facts = facts
-        self._producing = ProduceMethod(view, facts.produce_timeout_ms)
-        dispatcher.append_with(self._producing.begin_checked)
-        self._once = ProduceOnce(self._producing, view, dispatcher, clock)
-        self._fetching = FetchMethod(view)
-        self._offsets = Offsets(view)
-        self._producers = Producers(view)
+        self._server_facts = facts
+        self._produce_method = ProduceMethod(view, facts.produce_timeout_ms)
+        dispatcher.set_append_handler(self._produce_method.begin_checked_append)
+        self._deduplicating_produce = DeduplicatingProduce(self._produce_method, view, dispatcher, clock)
+        self._fetch_method = FetchMethod(view)
+        self._list_offsets_method = ListOffsetsMethod(view)
+        self._producer_methods = ProducerMethods(view)
 
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
-            unary(rpc_methods.PRODUCE, self._once.produce, target=self._once.target, begin=self._producing.begin),
+            unary(
+                rpc_methods.PRODUCE,
+                self._deduplicating_produce.produce,
+                target=self._deduplicating_produce.target,
+                begin=self._produce_method.begin,
+            ),
             StreamHandler(rpc_methods.PRODUCE_STREAM, produce_stream, refuses=True),
             StreamHandler(rpc_methods.SUBSCRIBE, subscribe),
-            unary(rpc_methods.FETCH, self._fetching.fetch, target=self._fetching.target),
-            unary(rpc_methods.LIST_OFFSETS, self._offsets.list_offsets, target=self._offsets.target),
-            unary(rpc_methods.INIT_PRODUCER, self._producers.init_producer),
+            unary(rpc_methods.FETCH, self._fetch_method.fetch, target=self._fetch_method.target),
+            unary(
+                rpc_methods.LIST_OFFSETS,
+                self._list_offsets_method.list_offsets,
+                target=self._list_offsets_method.target,
+            ),
+            unary(rpc_methods.INIT_PRODUCER, self._producer_methods.init_producer),
             unary(
                 rpc_methods.DESCRIBE_PRODUCERS,
-                self._producers.describe_producers,
-                target=self._producers.describe_target,
+                self._producer_methods.describe_producers,
+                target=self._producer_methods.route_describe,
             ),
             unary(rpc_methods.GET_METADATA, self.get_metadata),
             unary(rpc_methods.GET_SERVER_INFO, self.get_server_info),
@@ -412,8 +428,8 @@ class BrokerService:
             header=self._view.controller_header(),
             version=__version__,
             api_level=API_LEVEL,
-            boot_count=self._facts.boot_count,
-            max_message_bytes=self._facts.max_message_bytes,
-            max_batch_bytes=self._facts.max_batch_bytes,
-            unready=self._facts.unready(),
+            boot_count=self._server_facts.boot_count,
+            max_message_bytes=self._server_facts.max_message_bytes,
+            max_batch_bytes=self._server_facts.max_batch_bytes,
+            unready=self._server_facts.unready(),
         )

@@ -10,7 +10,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.feature_gates import PLACEHOLDERS
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord, existing_replicas
-from raftmq.core.metadata.move_estimates import Outlook
+from raftmq.core.metadata.move_estimates import MoveEstimate
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, PreconditionFailed, UnknownPartition
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -19,20 +19,20 @@ from raftmq.node.broker.dispatch.fan_out import Answers, fan_out, successful_res
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
     FanOut,
+    LeaderTarget,
     MethodHandler,
     StreamHandler,
     SubRequest,
-    Target,
     controller_handler,
     unary,
 )
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.reassignment_driver import DryRunOperation, Operations
-from raftmq.node.controller.recovery import LostGroup, Recovery
+from raftmq.node.controller.recovery import LostGroup, QuorumRecovery
 from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.repair.repairer import Repairer
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.node.transport.codec import NUMBER_MAX
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.v1 import backup_pb2, cluster_pb2
@@ -55,10 +55,12 @@ class OperationService:
     because there may be no leader at all.
     """
 
-    def __init__(self, view: MetadataView, operations: Operations, recovery: Recovery, repairer: Repairer) -> None:
+    def __init__(
+        self, view: MetadataView, operations: Operations, recovery: QuorumRecovery, repairer: Repairer
+    ) -> None:
         self._view = view
         self._operations = operations
-        self._recovery = recovery
+        self._quorum_recovery = recovery
         self._repairer = repairer
 
     def entries(self) -> list[MethodHandler]:
@@ -67,7 +69,7 @@ class OperationService:
             controller_handler(rpc_methods.DRAIN_NODE, self.begin, node_id="node"),
             controller_handler(rpc_methods.REMOVE_NODE, self.begin, node_id="node"),
             controller_handler(rpc_methods.REPAIR_NODE, self.begin, node_id="node"),
-            unary(rpc_methods.MOVE_REPLICA, self.begin, target=_move_target),
+            unary(rpc_methods.MOVE_REPLICA, self.begin, target=_route_replica_move),
             controller_handler(rpc_methods.CHANGE_REPLICATION_FACTOR, self.begin),
             controller_handler(rpc_methods.BALANCE, self.begin),
             controller_handler(rpc_methods.LIST_OPERATIONS, self.list_operations),
@@ -136,7 +138,7 @@ class OperationService:
         return cluster_pb2.CancelOperationResponse(header=self._view.controller_header(), operation=operation)
 
     async def recover(self, request: cluster_pb2.RecoverRequest, _context: CallContext) -> cluster_pb2.RecoverResponse:
-        made = self._recovery.execute_plan(request.plan_id) if request.plan_id else self._recovery.plan()
+        made = self._quorum_recovery.execute_plan(request.plan_id) if request.plan_id else self._quorum_recovery.plan()
         plan, survey = await made
         replaced = survey.replaced | survey.emptied
         return cluster_pb2.RecoverResponse(
@@ -146,7 +148,7 @@ class OperationService:
                 cluster_pb2.GivenUpDisk(node_id=disk.node, store_id=disk.store, replaced=disk.node in replaced)
                 for disk in plan.given_up
             ],
-            groups=[self._group(group) for group in plan.groups],
+            groups=[self._describe_group_recovery(group) for group in plan.groups],
             done=bool(request.plan_id),
         )
 
@@ -155,7 +157,7 @@ class OperationService:
     ) -> cluster_pb2.RestoreLostRecordsResponse:
         partition = self._view.partition(self._view.topic(request.topic), request.partition)
         copies = [repair_pb2.EntryCopy(row=entry.header, payload=entry.payload) for entry in request.entries]
-        restored = await self._repairer.restore(partition.group, _nodes_of(partition), copies)
+        restored = await self._repairer.restore(partition.group, _replica_nodes(partition), copies)
         return cluster_pb2.RestoreLostRecordsResponse(header=self._view.header(), offsets=restored)
 
     async def give_up_lost_records(
@@ -167,7 +169,9 @@ class OperationService:
         if (version := self._view.image.cluster_version) < PLACEHOLDERS:
             raise ClusterTooOld(f"giving up records needs cluster version {PLACEHOLDERS}, not {version}")
         offsets = range(request.first_offset, request.last_offset + 1)
-        if not (given_up := await self._repairer.abandon_lost_records(partition.group, _nodes_of(partition), offsets)):
+        if not (
+            given_up := await self._repairer.abandon_lost_records(partition.group, _replica_nodes(partition), offsets)
+        ):
             raise PreconditionFailed(
                 "these offsets contain no whole range of lost records: 'raftmq cluster status' lists those ranges"
             )
@@ -200,10 +204,10 @@ class OperationService:
         if operation.is_over:
             described.ended.FromMilliseconds(operation.ended_ms)
         if isinstance(operation, DryRunOperation) and operation.outlook is not None:
-            described.plan.CopyFrom(_plan(operation.outlook, image))
+            described.plan.CopyFrom(_operation_plan_to_proto(operation.outlook, image))
         return described
 
-    def _group(self, lost: LostGroup) -> cluster_pb2.GroupRecovery:
+    def _describe_group_recovery(self, lost: LostGroup) -> cluster_pb2.GroupRecovery:
         topic, partition = self._view.image.groups.get(lost.group, ("", 0))
         best = lost.best
         described = cluster_pb2.GroupRecovery(
@@ -222,7 +226,7 @@ class OperationService:
         return described
 
 
-def _plan(outlook: Outlook, image: MetadataImage) -> cluster_pb2.OperationPlan:
+def _operation_plan_to_proto(outlook: MoveEstimate, image: MetadataImage) -> cluster_pb2.OperationPlan:
     plan = cluster_pb2.OperationPlan()
     plan.duration.FromMilliseconds(outlook.duration_ms)
     for move in outlook.moves:
@@ -248,13 +252,13 @@ def _plan(outlook: Outlook, image: MetadataImage) -> cluster_pb2.OperationPlan:
     return plan
 
 
-def _move_target(request: cluster_pb2.MoveReplicaRequest) -> Target:
+def _route_replica_move(request: cluster_pb2.MoveReplicaRequest) -> LeaderTarget:
     if request.node_ids and (request.from_node_id or request.to_node_id):
         raise InvalidArgument("cannot be combined with from_node_id or to_node_id", field="node_ids")
     for field in ("topic",) if request.node_ids else ("topic", "from_node_id", "to_node_id"):
         if not getattr(request, field):
             raise InvalidArgument("is required", field=field)
-    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+    return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
 
 LIMIT_MS = 30_000
@@ -266,20 +270,20 @@ PART_BYTES_MAX = 8 * 1024 * 1024
 
 
 class BackupService:
-    def __init__(self, view: MetadataView, copies: LogCopies) -> None:
+    def __init__(self, view: MetadataView, copies: BackupReader) -> None:
         self._view = view
-        self._copies = copies
+        self._backup_reader = copies
 
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
-            unary(rpc_methods.GET_LOG_END, self.get_log_end, target=self._end_target),
-            unary(rpc_methods.LIST_LOG_ENDS, self.list_log_ends, target=self._ends_target),
-            unary(rpc_methods.READ_LOG, self.read_log, target=self._log_target),
+            unary(rpc_methods.GET_LOG_END, self.get_log_end, target=self._route_get_log_end),
+            unary(rpc_methods.LIST_LOG_ENDS, self.list_log_ends, target=self._route_list_log_ends),
+            unary(rpc_methods.READ_LOG, self.read_log, target=self._route_read_log),
             StreamHandler(rpc_methods.READ_STATE, self.read_state),
         ]
 
-    def _end_target(self, request: backup_pb2.GetLogEndRequest) -> Target:
-        return Target(self._group(request.group_id), LIMIT_MS)
+    def _route_get_log_end(self, request: backup_pb2.GetLogEndRequest) -> LeaderTarget:
+        return LeaderTarget(self._validate_group_id(request.group_id), LIMIT_MS)
 
     async def get_log_end(
         self, request: backup_pb2.GetLogEndRequest, context: CallContext
@@ -293,7 +297,7 @@ class BackupService:
         header = self._view.header(group_id, bounds.term)
         return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
 
-    def _ends_target(self, request: backup_pb2.ListLogEndsRequest) -> FanOut:
+    def _route_list_log_ends(self, request: backup_pb2.ListLogEndsRequest) -> FanOut:
         if len(request.group_ids) > LOG_ENDS_MAX:
             raise InvalidArgument(f"group_ids must have at most {LOG_ENDS_MAX} elements", field="group_ids")
         led: dict[NodeId, list[GroupId]] = {}
@@ -301,7 +305,9 @@ class BackupService:
             if group_id in self._view.image.groups and (leader := self._view.replicas.leader_of(group_id)):
                 led.setdefault(leader[0], []).append(group_id)
         parts = [
-            SubRequest(backup_pb2.ListLogEndsRequest(group_ids=groups), target=Target(groups[0], LOG_ENDS_LIMIT_MS))
+            SubRequest(
+                backup_pb2.ListLogEndsRequest(group_ids=groups), target=LeaderTarget(groups[0], LOG_ENDS_LIMIT_MS)
+            )
             for groups in led.values()
         ]
 
@@ -330,8 +336,8 @@ class BackupService:
         ends = await fan_out([GroupId(number) for number in request.group_ids], end_of, successful_responses)
         return backup_pb2.ListLogEndsResponse(header=self._view.header(), ends=ends)
 
-    def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
-        group_id = self._group(request.group_id)
+    def _route_read_log(self, request: backup_pb2.ReadLogRequest) -> LeaderTarget:
+        group_id = self._validate_group_id(request.group_id)
         if not 1 <= request.first_index <= NUMBER_MAX:
             raise InvalidArgument(
                 f"{request.first_index} is not a valid log index: a log begins at index 1", field="first_index"
@@ -345,13 +351,13 @@ class BackupService:
             raise InvalidArgument(
                 f"max_bytes must be at most {PART_BYTES_MAX}, but is {request.max_bytes}", field="max_bytes"
             )
-        return Target(group_id, LIMIT_MS, any_replica=True)
+        return LeaderTarget(group_id, LIMIT_MS, any_replica=True)
 
     async def read_log(self, request: backup_pb2.ReadLogRequest, _context: CallContext) -> backup_pb2.ReadLogResponse:
         group_id = GroupId(request.group_id)
         first = LogIndex(request.first_index)
         last = LogIndex(request.last_index)
-        log_range = await self._copies.entries(group_id, first, last, request.max_bytes or PART_BYTES)
+        log_range = await self._backup_reader.entries(group_id, first, last, request.max_bytes or PART_BYTES)
         part = encode_part(log_range.entries).SerializeToString() if log_range.entries.entries else b""
         return backup_pb2.ReadLogResponse(header=self._view.header(group_id), part=part, start_index=log_range.start)
 
@@ -360,17 +366,17 @@ class BackupService:
         request = await stream.await_unless_ended(anext(stream.requests(), None))
         if request is None:
             return
-        group_id = self._group(request.group_id)
+        group_id = self._validate_group_id(request.group_id)
         if request.min_index > NUMBER_MAX:
             raise InvalidArgument(
                 f"min_index must be at most {NUMBER_MAX}, but is {request.min_index}", field="min_index"
             )
-        async with aclosing(self._copies.state(group_id, LogIndex(request.min_index))) as parts:
+        async with aclosing(self._backup_reader.state(group_id, LogIndex(request.min_index))) as parts:
             async for part in parts:
                 answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())
                 await stream.await_unless_ended(stream.send(answer))
 
-    def _group(self, number: int) -> GroupId:
+    def _validate_group_id(self, number: int) -> GroupId:
         """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""
         group_id = GroupId(number)
         if group_id != CONTROLLER_GROUP and self._view.image.partition(group_id) is None:
@@ -380,6 +386,6 @@ class BackupService:
         return group_id
 
 
-def _nodes_of(partition: PartitionRecord) -> set[NodeId]:
+def _replica_nodes(partition: PartitionRecord) -> set[NodeId]:
     """Return the nodes that may have a replica, except those whose disks were declared lost."""
     return {replica.node for replica in existing_replicas((*partition.replicas, *partition.replicas_after))}

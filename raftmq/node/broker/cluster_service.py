@@ -25,17 +25,17 @@ from raftmq.errors import InvalidArgument, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
-    AtNode,
+    LeaderTarget,
     MethodHandler,
-    Target,
+    NodeTarget,
     controller_handler,
     unary,
 )
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
-from raftmq.node.io_interfaces import DiskLevel, StorageError, Store
-from raftmq.node.partition.leader.backpressure import Backpressure, Full
+from raftmq.node.io_interfaces import DiskSpaceLevel, StorageError, Store
+from raftmq.node.partition.leader.backpressure import Backpressure, OverflowEvent
 from raftmq.node.partition.leader.queue_full import QUEUE_GROUP, NamedGroup
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
@@ -45,7 +45,7 @@ HEARD_WITHIN_MS = 6_000
 """Default time without a message after which a node is reported as unreachable."""
 
 
-async def _never_accepts(_: NodeId) -> bool:
+async def _never_accepts_connections(_: NodeId) -> bool:
     return False
 
 
@@ -99,10 +99,10 @@ class OtherNodes:
         *,
         is_connected: Callable[[NodeId], bool] = lambda _node: False,
         path_to: Callable[[NodeId], Collection[NodeId]] = lambda _node: (),
-        accepts: Callable[[NodeId], Awaitable[bool]] = _never_accepts,
+        accepts: Callable[[NodeId], Awaitable[bool]] = _never_accepts_connections,
         heard_within_ms: int = HEARD_WITHIN_MS,
     ) -> None:
-        self._me = me
+        self._own_node_id = me
         self.known = known
         self.is_connected = is_connected
         self.path_to = path_to
@@ -110,18 +110,18 @@ class OtherNodes:
         self.heard_within_ms = heard_within_ms
 
     def with_me(self) -> list[NodeId]:
-        return sorted({self._me, *self.known()})
+        return sorted({self._own_node_id, *self.known()})
 
-    def target(self, request: Any) -> AtNode | None:
+    def target(self, request: Any) -> NodeTarget | None:
         """Route a request to the node in its ``node_id`` field. Return None, so that it is handled locally, if the
         field is unset or names this node. Raises UnknownNode.
         """
         node = NodeId(request.node_id)
-        if node in (0, self._me):
+        if node in (0, self._own_node_id):
             return None
         if node not in self.known():
             raise UnknownNode(f"there is no node {node}", field="node_id")
-        return AtNode(node)
+        return NodeTarget(node)
 
 
 def removed_nodes(image: MetadataImage) -> list[NodeId]:
@@ -130,7 +130,7 @@ def removed_nodes(image: MetadataImage) -> list[NodeId]:
     return sorted({replica.node for replica in image.removed} - present)
 
 
-def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
+def chain_hash_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
     """Return the running hash of a replica's log up to `index`, or None if that index is outside the log.
 
     This reads from disk if the entry is not in memory, so do not call it on the event loop.
@@ -181,7 +181,7 @@ def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Ti
     return list(restraints.values())
 
 
-def _describe_throttle_cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -> str:
+def _describe_throttle_cause(topic: str, behind: NamedGroup | None, full: OverflowEvent, *, is_own: bool) -> str:
     became = "kept waiting" if full.overflow.name == "BLOCK" else full.what
     if is_own:
         return f"the backlog of {behind} exceeds its limit, and records are {became}: add workers"
@@ -205,7 +205,7 @@ TRANSFER_LIMIT_MS = 10_000
 SILENCE_MAX_MS = 2**39
 """A silence longer than any that can be measured, which means that no message has ever arrived from the node."""
 
-_DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") for level in DiskLevel}
+_DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") for level in DiskSpaceLevel}
 
 
 class ClusterService:
@@ -222,7 +222,7 @@ class ClusterService:
         return [
             unary(rpc_methods.DESCRIBE_CLUSTER, self.describe_cluster, target=self._nodes.target),
             unary(rpc_methods.LIST_REPLICAS, self.list_replicas, target=self._nodes.target),
-            unary(rpc_methods.TRANSFER_LEADER, self.transfer_leader, target=self._transfer_target),
+            unary(rpc_methods.TRANSFER_LEADER, self.transfer_leader, target=self._route_transfer_leader),
             controller_handler(
                 rpc_methods.RAISE_CLUSTER_VERSION, self.raise_cluster_version, version="cluster version"
             ),
@@ -238,7 +238,7 @@ class ClusterService:
         """
         view = self._view
         controller, controller_epoch = view.controller.controller() or NOBODY
-        led, held = self._loads()
+        led, held = self._count_leaders_and_replicas()
         controllers = view.replicas.group(CONTROLLER_GROUP)
         voters = set() if controllers is None else {voter.node for voter in controllers.voters()}
         nodes = [
@@ -252,7 +252,7 @@ class ClusterService:
             controller_node_id=controller,
             controller_epoch=controller_epoch,
             topics=() if request.without_topics else view.topics(include_internal=True),
-            version=self._version(),
+            version=self._describe_cluster_version(),
             view=self._local_node_view(),
             removed_node_ids=removed_nodes(view.image),
         )
@@ -301,7 +301,7 @@ class ClusterService:
             probation_node_ids=sorted(health.on_probation()),
         )
 
-    def _version(self) -> cluster_pb2.ClusterVersion:
+    def _describe_cluster_version(self) -> cluster_pb2.ClusterVersion:
         standing = self._view.controller.version_status()
         hold = self._view.controller.upgrade.hold_reason()
         version = cluster_pb2.ClusterVersion(
@@ -325,9 +325,11 @@ class ClusterService:
         await self._view.controller.upgrade.finish(
             request.version, context.cap_to_remaining(DECISION_LIMIT_MS), validate_only=request.validate_only
         )
-        return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
+        return cluster_pb2.RaiseClusterVersionResponse(
+            header=self._view.controller_header(), version=self._describe_cluster_version()
+        )
 
-    def _loads(self) -> tuple[Counter[NodeId], Counter[NodeId]]:
+    def _count_leaders_and_replicas(self) -> tuple[Counter[NodeId], Counter[NodeId]]:
         """Count, for each node, the partitions that it leads and the replicas that it stores."""
         led: Counter[NodeId] = Counter()
         held: Counter[NodeId] = Counter()
@@ -371,7 +373,7 @@ class ClusterService:
         groups = [group for _, group in sorted(self._view.replicas.groups.items())]
         if not request.topics:
             return groups
-        wanted = {group_id for name in request.topics for group_id in _groups_of(name, image)}
+        wanted = {group_id for name in request.topics for group_id in _raft_groups_of_topic(name, image)}
         return [group for group in groups if group.id in wanted]
 
     async def _describe_replica(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
@@ -403,7 +405,7 @@ class ClusterService:
             lag={node: max(0, status.last_index - peer.match_index) for node, peer in peers.items()},
         )
         index = at if 0 < at <= replica.node.last_index else replica.node.commit_index
-        chain = await asyncio.to_thread(chain_at, replica, index, self._store)
+        chain = await asyncio.to_thread(chain_hash_at, replica, index, self._store)
         if chain is not None:
             state.chain_hash = chain
             state.chain_index = index
@@ -411,14 +413,14 @@ class ClusterService:
 
     # -- TransferLeader --------------------------------------------------------------------------------------------
 
-    def _transfer_target(self, request: cluster_pb2.TransferLeaderRequest) -> Target:
+    def _route_transfer_leader(self, request: cluster_pb2.TransferLeaderRequest) -> LeaderTarget:
         if request.to_node_id and NodeId(request.to_node_id) not in self._view.image.nodes:
             raise UnknownNode(f"there is no node {request.to_node_id}", field="to_node_id")
-        return Target(self._group_of(request), TRANSFER_LIMIT_MS)
+        return LeaderTarget(self._requested_raft_group(request), TRANSFER_LIMIT_MS)
 
-    def _group_of(self, request: cluster_pb2.TransferLeaderRequest) -> GroupId:
+    def _requested_raft_group(self, request: cluster_pb2.TransferLeaderRequest) -> GroupId:
         if request.topic:
-            return self._view.partition(self._view.any_topic(request.topic), request.partition).group
+            return self._view.partition(self._view.user_or_internal_topic(request.topic), request.partition).group
         if request.partition:
             raise InvalidArgument("a partition cannot be specified for the controller's Raft group", field="partition")
         return CONTROLLER_GROUP
@@ -427,12 +429,12 @@ class ClusterService:
         self, request: cluster_pb2.TransferLeaderRequest, _context: CallContext
     ) -> cluster_pb2.TransferLeaderResponse:
         """Start a leadership transfer. It is complete only when the new leader reports that it leads."""
-        group = self._group_of(request)
+        group = self._requested_raft_group(request)
         self._view.replicas.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
         return cluster_pb2.TransferLeaderResponse(header=self._view.header(group))
 
 
-def _groups_of(topic: str, image: MetadataImage) -> list[GroupId]:
+def _raft_groups_of_topic(topic: str, image: MetadataImage) -> list[GroupId]:
     """Return a topic's Raft groups, or none for an unknown topic. The empty name selects the metadata Raft group."""
     if not topic:
         return [CONTROLLER_GROUP]

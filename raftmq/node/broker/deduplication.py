@@ -27,9 +27,9 @@ from raftmq.node.io_interfaces import Clock
 from raftmq.v1 import broker_pb2
 
 
-class ProduceOnce:
+class DeduplicatingProduce:
     def __init__(self, producing: ProduceMethod, view: MetadataView, dispatcher: CallDispatcher, clock: Clock) -> None:
-        self._producing = producing
+        self._produce_method = producing
         self._view = view
         self._dispatcher = dispatcher
         self._clock = clock
@@ -41,26 +41,26 @@ class ProduceOnce:
         That lookup is needed when the topic recently had fewer partitions; otherwise ``ProduceMethod.target`` decides.
         """
         is_open = request.message_id and not request.HasField("partition") and not request.no_forward
-        if is_open and former_counts(self._view.topic(request.topic), self._clock.wall_ms()):
+        if is_open and former_partition_counts(self._view.topic(request.topic), self._clock.wall_ms()):
             return None
-        return self._producing.target(request)
+        return self._produce_method.target(request)
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
         """Handle a produce request. If it names a partition, append the records there as the leader. Otherwise forward
         them to partitions chosen so that a retry is recognized as a duplicate even after partitions were added.
         """
         if request.HasField("partition"):
-            return await self._producing.produce(request, context)
+            return await self._produce_method.produce(request, context)
         topic = self._view.topic(request.topic)
         dispatcher = self._dispatcher
-        parts = await self._parts(request, topic, context)
+        parts = await self._split_by_partition(request, topic, context)
         if len(parts) == 1:
             return await dispatcher.call(rpc_methods.PRODUCE, parts[0].request, context)
-        plan = FanOut(parts, self._producing.merge, TIMEOUT_MAX_MS)
+        plan = FanOut(parts, self._produce_method.merge_responses, TIMEOUT_MAX_MS)
         merged: broker_pb2.ProduceResponse = await dispatcher.fan_out(rpc_methods.PRODUCE, plan, context)
         return merged
 
-    async def _parts(
+    async def _split_by_partition(
         self, request: broker_pb2.ProduceRequest, topic: TopicRecord, context: CallContext
     ) -> list[SubRequest]:
         """Split `request` by partition.
@@ -71,9 +71,12 @@ class ProduceOnce:
         parts with it. If another shares all known parts, the remaining records are stored nowhere, and either split is
         safe.
         """
-        present = self._producing.parts(request, topic, len(topic.partitions))
-        ways = [self._producing.parts(request, topic, count) for count in former_counts(topic, self._clock.wall_ms())]
-        ways = [way for way in ways if _places(way) != _places(present)]
+        present = self._produce_method.parts(request, topic, len(topic.partitions))
+        ways = [
+            self._produce_method.parts(request, topic, count)
+            for count in former_partition_counts(topic, self._clock.wall_ms())
+        ]
+        ways = [way for way in ways if _record_placement(way) != _record_placement(present)]
         counts = [await self._count_duplicates(way, context) for way in ways]
         if not any(counts) or max(counts) <= await self._count_duplicates(present, context):
             return present
@@ -96,11 +99,11 @@ class ProduceOnce:
         return sum(await asyncio.gather(*map(ask, parts)))
 
 
-def _places(parts: Sequence[SubRequest]) -> list[tuple[int, Sequence[int]]]:
+def _record_placement(parts: Sequence[SubRequest]) -> list[tuple[int, Sequence[int]]]:
     return [(part.request.partition, part.about) for part in parts]
 
 
-def former_counts(topic: TopicRecord, now_ms: int) -> list[int]:
+def former_partition_counts(topic: TopicRecord, now_ms: int) -> list[int]:
     """Return the partition counts that the topic had earlier in its deduplication window, latest first."""
     if not topic.partitions[-1].added_ms:
         return []

@@ -18,7 +18,7 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.core.exchanges import Route, Step
+from raftmq.core.exchanges import Route, RouteHop
 from raftmq.core.metadata import exchanges as decisions
 from raftmq.core.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
 from raftmq.core.metadata.feature_gates import AMQP, SQS
@@ -47,7 +47,7 @@ from raftmq.errors import (
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, controller_handler, unary
-from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_named
+from raftmq.node.broker.dispatch.request_validation import expect_non_empty, read_duration_ms
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS
 from raftmq.node.controller.proposal_batching import Decide
@@ -116,18 +116,18 @@ class PublishMethod:
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher, counts: RoutingCounts) -> None:
         self._view = view
         self._dispatcher = dispatcher
-        self._counts = counts
-        self._turns = RoundRobin(view.replicas)
+        self._routing_counts = counts
+        self._round_robin = RoundRobin(view.replicas)
         """Chooses partitions for batches that have neither a key nor a message id."""
 
     async def publish(
         self, request: exchanges_pb2.PublishRequest, context: CallContext
     ) -> exchanges_pb2.PublishResponse:
-        _check(request)
-        context = context.with_time_limit(duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
+        _check_publish_request(request)
+        context = context.with_time_limit(read_duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
         route, transient, version = await self.route(request, context)
         is_routed = bool(route.topics or transient)
-        counts = self._counts.for_exchange(request.exchange)
+        counts = self._routing_counts.for_exchange(request.exchange)
         counts.published += 1
         counts.unroutable += not is_routed
         if request.mandatory and not is_routed:
@@ -136,12 +136,12 @@ class PublishMethod:
                 "and headers",
                 metadata={"metadata_version": str(version)},
             )
-        _check_amount(request, len(route.topics) + bool(transient))
+        _check_copy_limit(request, len(route.topics) + bool(transient))
         # These tasks never outlive the call and never raise.
         inner = replace(context.with_time_limit(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
-        results = await asyncio.gather(*(self._append(topic, request, inner) for topic in route.topics))
+        results = await asyncio.gather(*(self._append_to_topic(topic, request, inner) for topic in route.topics))
         if transient:
-            results.append(await self._deliver(transient, request, results, inner))
+            results.append(await self._deliver_to_transient_queues(transient, request, results, inner))
         refused = sum(result.HasField("error") for result in results)
         counts.refused += refused
         counts.appended += len(results) - refused
@@ -158,14 +158,14 @@ class PublishMethod:
         Raises UnknownExchange, NotReady, or PreconditionFailed if the route reaches a subscription that only SNS
         publishers may use.
         """
-        expect_named(request, exchange="exchange")
+        expect_non_empty(request, exchange="exchange")
         check_routing_key(request.routing_key, "routing_key")
         _check_headers(request.headers)
         # The metadata must include all bindings that existed before this process started.
         await self._view.wait_until_replayed(context)
-        await self._until_version(request.min_metadata_version, context)
+        await self._wait_for_metadata_version(request.min_metadata_version, context)
         headers = [(header.name, header.value) for header in request.headers]
-        leader_retry = self._dispatcher.leader_retry(context)
+        leader_retry = self._dispatcher.new_leader_retry(context)
         while True:
             image = self._view.image
             try:
@@ -176,20 +176,20 @@ class PublishMethod:
                 # It may have been declared through another node a moment ago.
                 if self._view.replicas.leads(CONTROLLER_GROUP):
                     raise
-                await leader_retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+                await leader_retry.back_off_or_raise(error, UNKNOWN_NAME_WAIT_MS)
             else:
                 return route.raise_if_refused(), transient, image.version
 
-    async def _until_version(self, version: int, context: CallContext) -> None:
-        leader_retry = self._dispatcher.leader_retry(context)
+    async def _wait_for_metadata_version(self, version: int, context: CallContext) -> None:
+        leader_retry = self._dispatcher.new_leader_retry(context)
         while self._view.image.version < version:
             reached_version = self._view.image.version
             error = NotReady(
                 f"this node's metadata has only reached version {reached_version}", field="min_metadata_version"
             )
-            await leader_retry.wait_after(error, VERSION_WAIT_MS)
+            await leader_retry.back_off_or_raise(error, VERSION_WAIT_MS)
 
-    async def _append(
+    async def _append_to_topic(
         self, topic: str, request: exchanges_pb2.PublishRequest, context: CallContext
     ) -> exchanges_pb2.TopicResult:
         """Append the records to one topic. Errors are returned in the result instead of being raised."""
@@ -211,7 +211,7 @@ class PublishMethod:
             result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # other partitions took their records
         return result
 
-    async def _deliver(
+    async def _deliver_to_transient_queues(
         self,
         queues: Sequence[str],
         request: exchanges_pb2.PublishRequest,
@@ -255,20 +255,20 @@ class PublishMethod:
             produce.timeout.CopyFrom(request.timeout)
         if request.HasField("batch"):
             produce.batch.CopyFrom(request.batch)
-            produce.partition = self._partition_of(self._view.topic(topic), request)
+            produce.partition = self._choose_partition(self._view.topic(topic), request)
         return produce
 
-    def _partition_of(self, topic: TopicRecord, request: exchanges_pb2.PublishRequest) -> int:
+    def _choose_partition(self, topic: TopicRecord, request: exchanges_pb2.PublishRequest) -> int:
         """Choose a batch's partition by key, by message id, or round-robin among partitions that have a leader."""
         count = len(topic.partitions)
         if request.HasField("partition_key"):
             return partition_for_key(request.partition_key, count)
         if request.batch.header.message_id:
             return partition_for_key(request.batch.header.message_id.encode(), count)
-        return self._turns.next(topic)
+        return self._round_robin.next(topic)
 
 
-def _check(request: exchanges_pb2.PublishRequest) -> None:
+def _check_publish_request(request: exchanges_pb2.PublishRequest) -> None:
     """Validate a Publish request before it is routed to any topic, so that an invalid request appends nothing and the
     error names a field of the Publish request.
     """
@@ -297,7 +297,7 @@ def _check(request: exchanges_pb2.PublishRequest) -> None:
         check_message_id(request.message_id, "message_id")
 
 
-def _check_amount(request: exchanges_pb2.PublishRequest, topics: int) -> None:
+def _check_copy_limit(request: exchanges_pb2.PublishRequest, topics: int) -> None:
     """Reject a publish that would make too many copies, so that one small request cannot overload the cluster."""
     if topics > TOPICS_MAX:
         raise PreconditionFailed(
@@ -347,7 +347,7 @@ class ExchangeService:
     def __init__(self, view: MetadataView, publishing: PublishMethod, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._dispatcher = dispatcher
-        self._publishing = publishing
+        self._publish_method = publishing
 
     def entries(self) -> list[MethodHandler]:
         declare = self._view.require_controller_version(
@@ -367,7 +367,7 @@ class ExchangeService:
             controller_handler(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
             unary(rpc_methods.LIST_EXCHANGES, self.list_exchanges),
             unary(rpc_methods.TRACE_ROUTE, self.trace_route),
-            unary(rpc_methods.PUBLISH, self._publishing.publish),
+            unary(rpc_methods.PUBLISH, self._publish_method.publish),
         ]
 
     async def declare_exchange(
@@ -378,16 +378,18 @@ class ExchangeService:
         if request.HasField("replaced_label"):
             decide = partial(decisions.relabel_exchange, name=name, before=request.replaced_label, label=label)
         else:
-            wanted = decisions.ExchangeDeclared(name, _kind_of(request), request.alternate_exchange, label)
+            wanted = decisions.ExchangeDeclared(name, _parse_exchange_kind(request), request.alternate_exchange, label)
             decide = partial(decisions.declare_exchange, wanted=wanted)
-        image = await self._decide(decide, context, validate_only=request.validate_only)
-        return self._change_response(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
+        image = await self._commit_or_preview_change(decide, context, validate_only=request.validate_only)
+        return self._build_change_response(
+            exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief
+        )
 
     async def delete_exchange(
         self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeleteExchangeResponse:
         names = partial(self._dispatcher.visibility_filter(context.caller), Resource.EXCHANGE)
-        image = await self._decide(
+        image = await self._commit_or_preview_change(
             lambda image: decisions.delete_exchange(image, request.name, force=request.force, names=names), context
         )
         header = self._view.controller_header()
@@ -396,17 +398,19 @@ class ExchangeService:
     async def bind(self, request: exchanges_pb2.BindRequest, context: CallContext) -> exchanges_pb2.BindResponse:
         change = decisions.bind
         if request.HasField("replaced"):
-            change = partial(decisions.rebind, before=_binding_of(request.replaced))
-        decide = partial(change, exchange=request.exchange, binding=_binding_of(request.binding))
-        image = await self._decide(decide, context, validate_only=request.validate_only)
-        return self._change_response(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
+            change = partial(decisions.replace_binding, before=_binding_from_proto(request.replaced))
+        decide = partial(change, exchange=request.exchange, binding=_binding_from_proto(request.binding))
+        image = await self._commit_or_preview_change(decide, context, validate_only=request.validate_only)
+        return self._build_change_response(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
 
     async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:
-        binding = _binding_of(request.binding)
-        image = await self._decide(lambda image: decisions.unbind(image, request.exchange, binding), context)
-        return self._change_response(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
+        binding = _binding_from_proto(request.binding)
+        image = await self._commit_or_preview_change(
+            lambda image: decisions.unbind(image, request.exchange, binding), context
+        )
+        return self._build_change_response(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
-    def _change_response(
+    def _build_change_response(
         self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool
     ) -> Changed:
         """Build the response to an exchange change, from the exchange's state in the metadata `image`."""
@@ -417,7 +421,9 @@ class ExchangeService:
                 outcome=Outcome.APPLIED,
             )
         return response_class(
-            header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version
+            header=self._view.controller_header(),
+            exchange=_exchange_to_proto(exchange, brief=brief),
+            metadata_version=image.version,
         )
 
     async def list_exchanges(
@@ -430,23 +436,25 @@ class ExchangeService:
         response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
         async for name in iterate_with_pauses(sorted(names)):
             info = response.exchanges.add()
-            info.CopyFrom(_info(image.exchanges[name], brief=True))
+            info.CopyFrom(_exchange_to_proto(image.exchanges[name], brief=True))
             async for binding in iterate_with_pauses(() if request.brief else image.exchanges[name].bindings):
-                info.bindings.append(wire_binding(binding))
+                info.bindings.append(binding_to_proto(binding))
         return response
 
     async def trace_route(
         self, request: exchanges_pb2.TraceRouteRequest, context: CallContext
     ) -> exchanges_pb2.TraceRouteResponse:
-        route, _, version = await self._publishing.route(request, context)
+        route, _, version = await self._publish_method.route(request, context)
         return exchanges_pb2.TraceRouteResponse(
             header=self._view.controller_header(),
             topics=route.topics,
-            steps=_steps(route.steps),
+            steps=_route_steps_to_proto(route.steps),
             metadata_version=version,
         )
 
-    async def _decide(self, decide: Decide, context: CallContext, *, validate_only: bool = False) -> MetadataImage:
+    async def _commit_or_preview_change(
+        self, decide: Decide, context: CallContext, *, validate_only: bool = False
+    ) -> MetadataImage:
         """Commit a metadata change through the controller, and return the new metadata.
 
         With `validate_only`, only preview it.
@@ -457,7 +465,7 @@ class ExchangeService:
         return self._view.image
 
 
-def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
+def _parse_exchange_kind(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
     try:
         return ExchangeKind(request.kind)
     except ValueError:
@@ -465,7 +473,7 @@ def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
         raise InvalidArgument(f"the exchange kind must be one of {kinds}", field="kind") from None
 
 
-def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
+def _binding_from_proto(wire: exchanges_pb2.Binding) -> Binding:
     any_of = _ANY_OF.get(wire.match)
     if any_of is None:
         raise InvalidArgument(f"{wire.match} is not a supported header matching mode", field="binding.match")
@@ -473,7 +481,7 @@ def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
     return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
 
 
-def wire_binding(binding: Binding) -> exchanges_pb2.Binding:
+def binding_to_proto(binding: Binding) -> exchanges_pb2.Binding:
     wire = exchanges_pb2.Binding(
         routing_key=binding.routing_key,
         headers=[types_pb2.Header(name=name, value=value) for name, value in binding.headers],
@@ -488,21 +496,21 @@ def wire_binding(binding: Binding) -> exchanges_pb2.Binding:
     return wire
 
 
-def _info(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
+def _exchange_to_proto(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
     return exchanges_pb2.ExchangeInfo(
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
         alternate_exchange=exchange.alternate,
-        bindings=() if brief else [wire_binding(binding) for binding in exchange.bindings],
+        bindings=() if brief else [binding_to_proto(binding) for binding in exchange.bindings],
         label=exchange.label,
     )
 
 
-def _steps(steps: Iterable[Step]) -> list[exchanges_pb2.RouteStep]:
+def _route_steps_to_proto(steps: Iterable[RouteHop]) -> list[exchanges_pb2.RouteStep]:
     return [
         exchanges_pb2.RouteStep(
             exchange=step.exchange,
-            bindings=[wire_binding(binding) for binding in step.bindings],
+            bindings=[binding_to_proto(binding) for binding in step.bindings],
             alternate_exchange=step.alternate,
         )
         for step in steps

@@ -20,23 +20,23 @@ from raftmq.core.partition.transactions import is_marker
 from raftmq.core.records.batch import (
     FLAG_CONTROL,
     GAP_MAX,
+    build_batch,
+    decode_record_set,
+    decode_records_lazily,
     gap_batch,
-    merge_header,
-    open_record_set,
-    open_records,
-    seal_batch,
+    parse_stored_header_into,
 )
 from raftmq.errors import CorruptBatch, DataLoss, InvalidArgument, NoLeader, NotLeader, Outcome, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import Responders, Target
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_ms
+from raftmq.node.broker.dispatch.method_table import LeaderTarget, Responders
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, read_duration_ms
 from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2, types_pb2
 
 MAX_BYTES_DEFAULT = 1024 * 1024
@@ -45,7 +45,7 @@ MAX_WAIT_MAX_MS = 60_000
 MIN_OFFSET_WAIT_MS = 5_000
 PAUSE_EVERY = 100
 """Number of records that are added to a response between two checks of the scheduler's budget."""
-max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
+max_wait_ms = partial(read_duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
 """Returns a request's maximum wait for records. Raises InvalidArgument."""
 _SIGHTS = {
     types_pb2.ISOLATION_LEVEL_UNSPECIFIED: Visibility.COMMITTED,
@@ -58,7 +58,7 @@ class FetchMethod:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    def target(self, request: broker_pb2.FetchRequest) -> Target:
+    def target(self, request: broker_pb2.FetchRequest) -> LeaderTarget:
         """Validate `request` and return where it must be routed."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if not request.HasField("partition"):
@@ -81,7 +81,7 @@ class FetchMethod:
         limit_ms = max_wait_ms(request) + LEADER_WAIT_MS
         if request.min_offset:
             limit_ms += max(max_wait_ms(request), MIN_OFFSET_WAIT_MS)
-        return Target(
+        return LeaderTarget(
             partition.group, limit_ms, request.no_forward, any_replica=request.any_replica, topic_id=topic.topic_id
         )
 
@@ -137,42 +137,44 @@ class FetchMethod:
         expanded = 0
         for row in batches:
             if tells_gaps:
-                _add_gap(response, position, row.base_offset, bounds.term)
-            stored = _add(response, row)
+                _add_gap_batches(response, position, row.base_offset, bounds.term)
+            stored = _add_batch(response, row)
             if stored.header.codec == types_pb2.CODEC_KAFKA and not request.kafka_batches:
-                if expanded > max_bytes or not await _make_room(memory, stored.header, is_first=row is batches[0]):
+                if expanded > max_bytes or not await _reserve_decode_memory(
+                    memory, stored.header, is_first=row is batches[0]
+                ):
                     del response.batches[-1]
                     response.next_offset = row.base_offset
                     return response
-                expanded += _convert(stored)
+                expanded += _convert_kafka_batch(stored)
                 memory.resize(max(memory.size, expanded))
             position = row.next_offset
-            if must_pause():
+            if is_budget_exhausted():
                 await pause()
         if tells_gaps:
-            _add_gap(response, position, fetched.next_offset, bounds.term)
+            _add_gap_batches(response, position, fetched.next_offset, bounds.term)
         return response
 
 
-def _add(response: broker_pb2.FetchResponse, row: BatchRow) -> types_pb2.StoredBatch:
+def _add_batch(response: broker_pb2.FetchResponse, row: BatchRow) -> types_pb2.StoredBatch:
     """Add a stored batch to a fetch response. Its payload is copied as it is, and only once."""
     stored = response.batches.add(
         base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload
     )
-    merge_header(row.header, into=stored.header)
+    parse_stored_header_into(row.header, into=stored.header)
     return stored
 
 
-def _convert(stored: types_pb2.StoredBatch) -> int:
+def _convert_kafka_batch(stored: types_pb2.StoredBatch) -> int:
     """Convert a batch from Kafka's format to raftmq's, and return by how many bytes it has grown."""
     size = len(stored.records)
     with suppress(CorruptBatch):  # the reader detects corruption, as with any other batch
-        _, raw = open_record_set(stored.header, stored.records)
-        stored.records = seal_batch(stored.header, raw).records
+        _, raw = decode_record_set(stored.header, stored.records)
+        stored.records = build_batch(stored.header, raw).records
     return stored.header.raw_size - size
 
 
-async def _make_room(memory: Reservation, header: types_pb2.BatchHeader, *, is_first: bool) -> bool:
+async def _reserve_decode_memory(memory: Reservation, header: types_pb2.BatchHeader, *, is_first: bool) -> bool:
     """Reserve memory for decoding a batch, and return whether there is any. Only a response's first batch waits for it.
 
     Kafka's format does not say how large a batch will be, so the caller corrects the reservation afterwards.
@@ -184,7 +186,7 @@ async def _make_room(memory: Reservation, header: types_pb2.BatchHeader, *, is_f
     return memory.try_resize(size)
 
 
-def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
+def _add_gap_batches(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
     """Add placeholder batches to a fetch response that tell the consumer to skip the offsets in [position, until)."""
     while position < until:
         size = min(until - position, GAP_MAX)
@@ -205,11 +207,11 @@ async def unpack(
     size = 0
     for row in batches:
         header = types_pb2.BatchHeader.FromString(row.header)
-        if not await _make_room(memory, header, is_first=not response.records):
+        if not await _reserve_decode_memory(memory, header, is_first=not response.records):
             response.next_offset = row.base_offset
             return
         try:
-            records = open_records(header, row.payload)
+            records = decode_records_lazily(header, row.payload)
         except CorruptBatch as error:
             if response.records:
                 response.next_offset = row.base_offset
@@ -221,7 +223,7 @@ async def unpack(
             ) from None
         if header.codec == types_pb2.CODEC_KAFKA:
             memory.resize(memory.size + sum(map(types_pb2.Record.ByteSize, records)))
-        if must_pause():
+        if is_budget_exhausted():
             await pause()
         for position, record in _records_with_offsets(row, records, offset):
             # Count the offset and timestamp too. They dominate a small record, and a million empty records can compress
@@ -232,7 +234,7 @@ async def unpack(
                 del response.records[-1]
                 response.next_offset = position
                 return
-            if not number % PAUSE_EVERY and must_pause():
+            if not number % PAUSE_EVERY and is_budget_exhausted():
                 await pause()
 
 
@@ -278,7 +280,7 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     first = await stream.await_unless_ended(anext(requests, None))
     if first is None:
         return
-    fetch = _first_fetch(first)
+    fetch = _initial_fetch_request(first)
     credit = Credit()
     credit.grant(first.records, first.bytes)
 
@@ -303,7 +305,7 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
             answer = await stream.await_unless_ended(_fetch(dispatcher, fetch, stream.caller))
             _trim_to_credit(credit, answer)
             if answer.batches:
-                record_bytes = _mean_bytes(answer)
+                record_bytes = _mean_record_bytes(answer)
                 # A SubscribeResponse has the same field numbers, so the serialized bytes are identical.
                 await stream.send(answer)
             fetch.offset = answer.next_offset
@@ -328,13 +330,13 @@ def _trim_to_credit(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
         credit.spend(batch.header.count, len(batch.records))
 
 
-def _mean_bytes(answer: broker_pb2.FetchResponse) -> int:
+def _mean_record_bytes(answer: broker_pb2.FetchResponse) -> int:
     """Return the mean record size in `answer`, including batch headers."""
     size = sum(batch.ByteSize() for batch in answer.batches)
     return -(-size // sum(batch.header.count for batch in answer.batches))
 
 
-def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
+def _initial_fetch_request(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
     """Build the first fetch request of a Subscribe stream. Raises InvalidArgument if the stream's first message has no
     subscription. The other fields are validated when the fetch runs.
     """
@@ -360,7 +362,7 @@ async def _fetch(
     context = CallContext.for_new_call(CALL_MAX_MS, caller)
     try:
         target = await dispatcher.target(rpc_methods.FETCH, request, context)
-        assert isinstance(target, Target), "one partition is read"
+        assert isinstance(target, LeaderTarget), "one partition is read"
         request.topic_id = target.topic_id
         return await _fetch_routed(dispatcher, request, target, context)
     except RaftmqError as error:
@@ -376,13 +378,13 @@ async def _fetch_routed(
 
     If forwarding is disabled and this node has lost the leadership, the error names the next leader.
     """
-    leader_retry = dispatcher.leader_retry(context)
+    leader_retry = dispatcher.new_leader_retry(context)
     while True:
         try:
             answer = await dispatcher.answer(rpc_methods.FETCH, request, target, context)
         except (NotLeader, NoLeader) as error:
             if not request.no_forward or "leader_node" in error.metadata:
                 raise
-            await leader_retry.wait_after(error, HINT_WAIT_MS)
+            await leader_retry.back_off_or_raise(error, HINT_WAIT_MS)
         else:
             return answer

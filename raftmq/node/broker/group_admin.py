@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from raftmq.common import rpc_methods
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.auth.principals import NODE
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.classic_assignments import assignments_of
-from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_to_proto
+from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_members_to_proto
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
 from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
@@ -21,9 +21,9 @@ from raftmq.node.broker import groups
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, SubRequest, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, timestamp_ms
-from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
+from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_partitions_by_topic, validate_group_name
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
@@ -46,11 +46,11 @@ class Lag:
 def group_partitions(group: ConsumerGroup, image: MetadataImage) -> list[TopicPartition]:
     """Return the existing partitions that the consumer group's members read or that have committed offsets."""
     read = {key for topic in group.facts.values() for key in topic.all_partitions()}
-    read.update(classic_owners(group, image))
+    read.update(classic_partition_owners(group, image))
     return sorted(key for key in read | group.offsets.keys() if key.topic_id in image.topic_names)
 
 
-def classic_owners(group: ConsumerGroup, image: MetadataImage) -> dict[TopicPartition, str]:
+def classic_partition_owners(group: ConsumerGroup, image: MetadataImage) -> dict[TopicPartition, str]:
     """Return the member id for each existing partition that is assigned through Kafka's classic protocol."""
     if group.classic is None:
         return {}
@@ -64,7 +64,7 @@ def classic_owners(group: ConsumerGroup, image: MetadataImage) -> dict[TopicPart
     }
 
 
-def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
+def has_unsubscribed(group: ConsumerGroup, topic: TopicRecord) -> bool:
     """Return whether a consumer group has members but none of them reads `topic`. If so, the group's committed offsets
     in that topic do not count as lag.
     """
@@ -75,7 +75,7 @@ def topics_by_id(image: MetadataImage) -> dict[int, TopicRecord]:
     return {topic.topic_id: topic for topic in image.topics.values()}
 
 
-async def _offsets(
+async def _fetch_partition_offsets(
     dispatcher: CallDispatcher,
     positions: Mapping[TopicPartition, int],
     topics: Mapping[int, TopicRecord],
@@ -118,7 +118,7 @@ def _committed_offset(group: ConsumerGroup, key: TopicPartition) -> int:
     return group.offsets[key].position.offset if key in group.offsets else 0
 
 
-def _appended_ms(offsets: broker_pb2.PartitionOffsets) -> int | None:
+def _append_time_ms(offsets: broker_pb2.PartitionOffsets) -> int | None:
     """Return the append time of the requested record, or None if it does not exist yet."""
     return offsets.position_appended_at.ToMilliseconds() if offsets.HasField("position_appended_at") else None
 
@@ -128,7 +128,7 @@ def _lag(offsets: broker_pb2.PartitionOffsets, committed: int, appended_ms: int 
     return Lag(offsets.high_watermark, records, 0 if appended_ms is None else max(0, now_ms - appended_ms))
 
 
-async def lags(
+async def fetch_partition_lags(
     dispatcher: CallDispatcher,
     group: ConsumerGroup,
     wanted: Iterable[TopicPartition],
@@ -138,9 +138,10 @@ async def lags(
 ) -> dict[TopicPartition, Lag]:
     """Return the consumer group's lag per partition, omitting partitions whose leaders do not respond."""
     committed = {key: _committed_offset(group, key) for key in wanted}
-    partition_offsets = await _offsets(dispatcher, committed, topics, context)
+    partition_offsets = await _fetch_partition_offsets(dispatcher, committed, topics, context)
     return {
-        key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in partition_offsets.items()
+        key: _lag(offsets, committed[key], _append_time_ms(offsets), now_ms)
+        for key, offsets in partition_offsets.items()
     }
 
 
@@ -164,34 +165,34 @@ class LagWatch:
         """(group, topic, partition, lag), as of the last poll; at most `SERIES_MAX`."""
         self._coordinator = coordinator
         self._dispatcher = dispatcher
-        self._image = image
+        self._metadata_image = image
         self._clock = clock
-        self._appended_ms: dict[tuple[TopicPartition, int], int] = {}
+        self._unread_append_times_ms: dict[tuple[TopicPartition, int], int] = {}
         """Append times of the groups' first unread records at the last poll, by partition and offset."""
 
     async def run(self) -> None:
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             await self.poll_lag()
 
     async def poll_lag(self) -> None:
         """Poll the lag of all consumer groups once."""
         groups = self._coordinator.led_groups()
-        image = self._image()
+        image = self._metadata_image()
         topics = topics_by_id(image) if groups else {}
-        readers = self._readers(groups, image, topics)
+        readers = self._committed_offsets_by_group(groups, image, topics)
         ends = await self._request_offsets({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
         lag_rows: list[tuple[str, str, int, Lag]] = []
-        before = self._appended_ms
-        self._appended_ms = {}
+        before = self._unread_append_times_ms
+        self._unread_append_times_ms = {}
         for name, committed in readers:
             firsts = {key: max(offset, ends[key].log_start_offset) for key, offset in committed.items() if key in ends}
             behind = {key: first for key, first in firsts.items() if first < ends[key].high_watermark}
             unknown = {key: first for key, first in behind.items() if (key, first) not in before}
             for key, offsets in (await self._request_offsets(unknown, topics)).items():
-                if (appended_ms := _appended_ms(offsets)) is not None:
+                if (appended_ms := _append_time_ms(offsets)) is not None:
                     before[key, unknown[key]] = appended_ms
-            self._appended_ms.update((place, before[place]) for place in behind.items() if place in before)
+            self._unread_append_times_ms.update((place, before[place]) for place in behind.items() if place in before)
             now_ms = self._clock.wall_ms()
             lag_rows += [
                 (
@@ -205,7 +206,7 @@ class LagWatch:
         self.known = lag_rows
 
     @staticmethod
-    def _readers(
+    def _committed_offsets_by_group(
         groups: Iterable[ConsumerGroup], image: MetadataImage, topics: Mapping[int, TopicRecord]
     ) -> list[tuple[str, dict[TopicPartition, int]]]:
         """Return each consumer group's name and committed offsets, for the partitions that have lag metrics."""
@@ -214,7 +215,9 @@ class LagWatch:
         for group in groups:
             if not left:
                 break
-            wanted = [key for key in group_partitions(group, image) if not has_left(group, topics[key.topic_id])][:left]
+            wanted = [
+                key for key in group_partitions(group, image) if not has_unsubscribed(group, topics[key.topic_id])
+            ][:left]
             readers.append((group.name, {key: _committed_offset(group, key) for key in wanted}))
             left -= len(wanted)
         return readers
@@ -227,7 +230,7 @@ class LagWatch:
         """
         if not positions:
             return {}
-        return await _offsets(
+        return await _fetch_partition_offsets(
             self._dispatcher, positions, topics, CallContext.for_new_call(LAG_LIMIT_MS, NODE, wait_for_leader=False)
         )
 
@@ -251,16 +254,16 @@ class GroupAdminService:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.DESCRIBE_CONSUMER_GROUP, self.describe_group, target=self._known_target),
-            unary(rpc_methods.RESET_OFFSETS, self.reset_offsets, target=self._reset_target),
-            unary(rpc_methods.DELETE_OFFSETS, self.delete_offsets, target=self._delete_target),
-            unary(rpc_methods.DELETE_CONSUMER_GROUP, self.delete_group, target=self._known_target),
+            unary(rpc_methods.DESCRIBE_CONSUMER_GROUP, self.describe_group, target=self._route_to_coordinator),
+            unary(rpc_methods.RESET_OFFSETS, self.reset_offsets, target=self._route_reset_offsets),
+            unary(rpc_methods.DELETE_OFFSETS, self.delete_offsets, target=self._route_delete_offsets),
+            unary(rpc_methods.DELETE_CONSUMER_GROUP, self.delete_group, target=self._route_to_coordinator),
         ]
 
-    def _known_target(
+    def _route_to_coordinator(
         self, request: groups_pb2.DescribeConsumerGroupRequest | groups_pb2.DeleteConsumerGroupRequest
-    ) -> Target:
-        return Target(self._groups.coordinator_of(group_name(request.group), create=False), LIMIT_MS)
+    ) -> LeaderTarget:
+        return LeaderTarget(self._groups.coordinator_of(validate_group_name(request.group), create=False), LIMIT_MS)
 
     # -- DescribeConsumerGroup ------------------------------------------------------------------------------------
 
@@ -276,22 +279,24 @@ class GroupAdminService:
             group=group.name,
             group_epoch=group.epoch,
             assignor=group.assignor.value,  # type: ignore[arg-type]
-            members=[self._member(at, group, member) for _, member in sorted(group.members.items())]
+            members=[self._describe_member(at, group, member) for _, member in sorted(group.members.items())]
             or _classic_members(group),
         )
         wanted = group_partitions(group, image)
         topics = {key.topic_id: image.topics[image.topic_names[key.topic_id]] for key in wanted}
         lags_by_partition: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
-            lags_by_partition = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
-        owners = classic_owners(group, image)
+            lags_by_partition = await fetch_partition_lags(
+                self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context
+            )
+        owners = classic_partition_owners(group, image)
         for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
-            described = _partition(group, key, topics[key.topic_id].name, lags_by_partition.get(key))
+            described = _describe_group_partition(group, key, topics[key.topic_id].name, lags_by_partition.get(key))
             described.member_id = owners.get(key, described.member_id)
             response.partitions.append(described)
         return response
 
-    def _member(self, at: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
+    def _describe_member(self, at: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
         names = self._groups.names()
         described = groups_pb2.GroupMember(
             member_id=member.member_id,
@@ -299,8 +304,8 @@ class GroupAdminService:
             client_id=member.client_id,
             rack=member.rack,
             topics=member.topics,
-            assigned=partitions_of(group.assigned_partitions(member.member_id), names),
-            revoking=partitions_of(group.partitions_to_revoke(member.member_id), names),
+            assigned=group_partitions_by_topic(group.assigned_partitions(member.member_id), names),
+            revoking=group_partitions_by_topic(group.partitions_to_revoke(member.member_id), names),
         )
         described.session_timeout.FromMilliseconds(member.session_timeout_ms)
         described.last_heard.FromMilliseconds(self._coordinator.silence_ms(at, group.name, member.member_id))
@@ -308,14 +313,14 @@ class GroupAdminService:
 
     # -- ResetOffsets ----------------------------------------------------------------------------------------------
 
-    def _reset_target(self, request: groups_pb2.ResetOffsetsRequest) -> Target:
-        name = group_name(request.group)
+    def _route_reset_offsets(self, request: groups_pb2.ResetOffsetsRequest) -> LeaderTarget:
+        name = validate_group_name(request.group)
         _check_topic(request.topic)
         if request.WhichOneof("to") is None:
             raise InvalidArgument("a reset position is required: any default could skip or repeat records", field="to")
         timestamp_ms(request, "appended_at")
-        groups.check_metadata(request.metadata, "metadata")
-        return Target(self._groups.coordinator_of(name, create=True), LIMIT_MS)
+        groups.check_offset_metadata(request.metadata, "metadata")
+        return LeaderTarget(self._groups.coordinator_of(name, create=True), LIMIT_MS)
 
     async def reset_offsets(
         self, request: groups_pb2.ResetOffsetsRequest, context: CallContext
@@ -324,21 +329,21 @@ class GroupAdminService:
         machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         group = machine.groups.get(request.group) or ConsumerGroup(request.group)
-        group.expect_empty()
-        numbers = self._numbers(request.topic, topic)
+        group.check_empty()
+        numbers = self._partition_numbers(request.topic, topic)
         if len(request.metadata.encode()) * len(numbers) > groups.COMMIT_BYTES_MAX:
             raise MessageTooLarge(
                 f"the metadata for {len(numbers)} partitions exceeds {groups.COMMIT_BYTES_MAX} bytes in total",
                 field="metadata",
             )
-        bounds = await self._bounds(request, topic, numbers, context)
+        bounds = await self._fetch_offset_bounds(request, topic, numbers, context)
         response = groups_pb2.ResetOffsetsResponse(header=self._view.header(at))
         positions: list[tuple[TopicPartition, Position]] = []
         for bound in bounds:
             key = TopicPartition(topic.topic_id, bound.partition)
             committed = group.offsets.get(key)
             before = None if committed is None else committed.position.offset
-            after = _reset_target(request, bound, before)
+            after = _offset_to_reset_to(request, bound, before)
             positions.append((key, Position(after, request.metadata)))
             response.offsets.add(partition=bound.partition, before=before, after=after)
         if not request.dry_run:
@@ -347,7 +352,7 @@ class GroupAdminService:
             )
         return response
 
-    async def _bounds(
+    async def _fetch_offset_bounds(
         self, request: groups_pb2.ResetOffsetsRequest, topic: TopicRecord, numbers: Sequence[int], context: CallContext
     ) -> list[broker_pb2.PartitionOffsets]:
         asked = broker_pb2.ListOffsetsRequest(topic=topic.name, partitions=numbers)
@@ -357,23 +362,23 @@ class GroupAdminService:
         answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, asked, replace(context, forwarded=False))
         return list(answer.partitions)
 
-    def _numbers(self, wanted: groups_pb2.TopicPartitions, topic: TopicRecord) -> list[int]:
+    def _partition_numbers(self, wanted: groups_pb2.TopicPartitions, topic: TopicRecord) -> list[int]:
         partitions = self._view.partitions(topic, wanted.partitions, "topic.partitions")
         return [partition.partition for partition in partitions]
 
     # -- deleting --------------------------------------------------------------------------------------------------
 
-    def _delete_target(self, request: groups_pb2.DeleteOffsetsRequest) -> Target:
-        name = group_name(request.group)
+    def _route_delete_offsets(self, request: groups_pb2.DeleteOffsetsRequest) -> LeaderTarget:
+        name = validate_group_name(request.group)
         _check_topic(request.topic)
-        return Target(self._groups.coordinator_of(name, create=False), LIMIT_MS)
+        return LeaderTarget(self._groups.coordinator_of(name, create=False), LIMIT_MS)
 
     async def delete_offsets(
         self, request: groups_pb2.DeleteOffsetsRequest, context: CallContext
     ) -> groups_pb2.DeleteOffsetsResponse:
         at = self._groups.coordinator_of(request.group, create=False)
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
-        keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
+        keys = tuple(TopicPartition(topic.topic_id, number) for number in self._partition_numbers(request.topic, topic))
         machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
         unread_in = 0
@@ -403,7 +408,7 @@ def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:
         raise InvalidArgument(f"at most {groups.OFFSETS_MAX} partitions are allowed", field="topic.partitions")
 
 
-def _reset_target(
+def _offset_to_reset_to(
     request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None
 ) -> int:
     """Return the offset to reset a partition to, clamped to its bounds."""
@@ -421,7 +426,9 @@ def _reset_target(
     return max(bounds.group_start_offset, min(wanted, bounds.high_watermark))
 
 
-def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag | None) -> groups_pb2.GroupPartition:
+def _describe_group_partition(
+    group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag | None
+) -> groups_pb2.GroupPartition:
     owner = group.owners.get(key)
     committed = group.offsets.get(key)
     described = groups_pb2.GroupPartition(
@@ -441,7 +448,7 @@ def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
     """Return the members that use the Kafka protocol. They agree on their assignments among themselves."""
     assignments = {} if group.classic is None else assignments_of(group.classic)
     members = []
-    for member in sorted(classic_to_proto(group.classic).members, key=lambda member: member.member_id):
+    for member in sorted(classic_members_to_proto(group.classic).members, key=lambda member: member.member_id):
         assignment = sorted(assignments.get(member.member_id, {}).items())
         described = groups_pb2.GroupMember(
             member_id=member.member_id,

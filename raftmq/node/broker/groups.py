@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from raftmq.common import grpc_status, rpc_methods
-from raftmq.common.auth.acl_rules import is_group_name
+from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
@@ -30,9 +30,14 @@ from raftmq.errors import (
     UnknownMember,
 )
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
+from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise, is_error
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import (
+    OFFSET_MAX,
+    check_transaction,
+    expect_at_most,
+    read_duration_ms,
+)
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator, MemberHeartbeat
 from raftmq.v1 import groups_pb2
@@ -53,11 +58,11 @@ _TIMEOUT_MAX_MS = 3_600_000
 WAIT_MAX_MS = 60_000
 
 
-def group_name(name: str) -> str:
+def validate_group_name(name: str) -> str:
     """Validate and return a consumer group name."""
     if not name:
         raise InvalidArgument("is required", field="group")
-    if not is_group_name(name):
+    if not is_valid_group_name(name):
         raise InvalidArgument(GROUP_NAMES, field="group")
     return name
 
@@ -70,7 +75,7 @@ def _name(text: str, field: str, pattern: re.Pattern[str] = _NAME) -> None:
         raise InvalidArgument("must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'", field=field)
 
 
-def _member_id(text: str) -> None:
+def _validate_member_id(text: str) -> None:
     if not text:
         raise InvalidArgument("is required", field="member_id")
     if not _MEMBER_ID.fullmatch(text):
@@ -87,7 +92,7 @@ def _validate_text(text: str, field: str) -> str:
 
 def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     """Validate the fields of a heartbeat request. This needs no coordinator state, so any node can do it."""
-    _member_id(request.member_id)
+    _validate_member_id(request.member_id)
     if request.instance_id:
         _name(request.instance_id, "instance_id")
     _validate_text(request.client_id, "client_id")
@@ -103,20 +108,20 @@ def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
     if sum(len(topic.partitions) for topic in request.owned) > OFFSETS_MAX:
         raise InvalidArgument(f"a request may name at most {OFFSETS_MAX} partitions", field="owned")
     heartbeat_wait_ms(request)
-    _timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS)
-    _timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS)
+    _read_timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS)
+    _read_timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS)
 
 
 def to_member_heartbeat(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
     """Convert a heartbeat request to the coordinator's ``MemberHeartbeat``. `ids` maps existing topic names to ids.
 
-    Owned partitions of other topics are ignored; see ``expect_known``.
+    Owned partitions of other topics are ignored; see ``expect_known_topics``.
     """
     member = Member(
         member_id=request.member_id,
         topics=tuple(request.topics),
-        session_timeout_ms=_timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS),
-        rebalance_timeout_ms=_timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS),
+        session_timeout_ms=_read_timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS),
+        rebalance_timeout_ms=_read_timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS),
         instance_id=request.instance_id,
         client_id=request.client_id,
         rack=request.rack,
@@ -131,7 +136,7 @@ def to_member_heartbeat(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, 
     return MemberHeartbeat(member, request.member_epoch, assignor, owned, request.leave)
 
 
-def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> None:
+def expect_known_topics(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> None:
     """Raise NotReady if a heartbeat reports partitions of a topic that this node does not know yet. `ids` maps the
     known topic names to their ids.
 
@@ -146,11 +151,11 @@ def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -
 
 def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
     """Return how long the coordinator may delay its response to a heartbeat while the assignment is unchanged."""
-    return duration_ms(request, "max_wait", 0, low=0, high=WAIT_MAX_MS)
+    return read_duration_ms(request, "max_wait", 0, low=0, high=WAIT_MAX_MS)
 
 
-def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) -> int:
-    value = duration_ms(request, field, default, low=_TIMEOUT_MIN_MS, high=2**40)
+def _read_timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) -> int:
+    value = read_duration_ms(request, field, default, low=_TIMEOUT_MIN_MS, high=2**40)
     if value > _TIMEOUT_MAX_MS:
         raise InvalidArgument(f"must be at most {_TIMEOUT_MAX_MS} ms, but is {value} ms", field=field)
     return value
@@ -159,7 +164,7 @@ def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) 
 def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
     """Validate an offset commit request, without coordinator state. Raises InvalidArgument or MessageTooLarge."""
     if request.member_id:
-        _member_id(request.member_id)
+        _validate_member_id(request.member_id)
     elif request.member_epoch:
         raise InvalidArgument("a member epoch requires a member id", field="member_epoch")
     if request.HasField("transaction"):
@@ -173,8 +178,8 @@ def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
 
 def check_poll(request: groups_pb2.PollRequest) -> None:
     """Validate the consumer group, member and positions of a Poll request."""
-    group_name(request.group)
-    _member_id(request.member_id)
+    validate_group_name(request.group)
+    _validate_member_id(request.member_id)
     if not request.member_epoch:
         raise InvalidArgument("the member epoch that Heartbeat returned is required", field="member_epoch")
     _check_offsets(request.positions, "positions")
@@ -185,16 +190,16 @@ def _check_offsets(offsets: Sequence[groups_pb2.OffsetToCommit], field: str) -> 
         raise InvalidArgument(f"at most {OFFSETS_MAX} entries are allowed, but got {len(offsets)}", field=field)
     for position, offset in enumerate(offsets):
         expect_at_most(OFFSET_MAX, offset.offset, f"{field}[{position}].offset")
-        check_metadata(offset.metadata, f"{field}[{position}].metadata")
+        check_offset_metadata(offset.metadata, f"{field}[{position}].metadata")
 
 
-def check_metadata(text: str, field: str) -> None:
+def check_offset_metadata(text: str, field: str) -> None:
     """Validate the metadata of a committed offset."""
     if len(text.encode()) > METADATA_BYTES_MAX:
         raise InvalidArgument(f"must have at most {METADATA_BYTES_MAX} bytes", field=field)
 
 
-def positions_of(
+def split_committable_offsets(
     request: groups_pb2.CommitOffsetsRequest, view: MetadataView
 ) -> tuple[list[tuple[TopicPartition, Position]], list[groups_pb2.RefusedOffset]]:
     """Split the offsets into those to commit and those rejected because their partition does not exist."""
@@ -218,7 +223,9 @@ def refused_offset(topic: str, partition: int, error: RaftmqError) -> groups_pb2
     return groups_pb2.RefusedOffset(topic=topic, partition=partition, error=grpc_status.to_message(error))
 
 
-def partitions_of(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> list[groups_pb2.TopicPartitions]:
+def group_partitions_by_topic(
+    keys: Iterable[TopicPartition], names: Mapping[int, str]
+) -> list[groups_pb2.TopicPartitions]:
     """Group partitions by topic, in order, omitting unknown topics."""
     by_topic: dict[int, groups_pb2.TopicPartitions] = {}
     for key in sorted(keys):
@@ -233,7 +240,7 @@ _Wanted = set[tuple[int, int | None]] | None
 """A set of (topic id, partition) pairs. A partition of None selects the whole topic; None selects everything."""
 
 
-def _is_among(key: TopicPartition, wanted: _Wanted) -> bool:
+def _is_partition_requested(key: TopicPartition, wanted: _Wanted) -> bool:
     return wanted is None or key in wanted or (key.topic_id, None) in wanted
 
 
@@ -252,14 +259,14 @@ class GroupService:
     def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
         self._view = view
         self._coordinator = coordinator
-        self._creating: asyncio.Task[None] | None = None
+        self._topic_creation_task: asyncio.Task[None] | None = None
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.HEARTBEAT, self.heartbeat, target=self._heartbeat_target),
-            unary(rpc_methods.COMMIT_OFFSETS, self.commit_offsets, target=self._commit_target),
-            unary(rpc_methods.FETCH_OFFSETS, self.fetch_offsets, target=self._fetch_target),
-            unary(rpc_methods.LIST_CONSUMER_GROUPS, self.list_groups, target=self._list_target),
+            unary(rpc_methods.HEARTBEAT, self.heartbeat, target=self._route_heartbeat),
+            unary(rpc_methods.COMMIT_OFFSETS, self.commit_offsets, target=self._route_commit_offsets),
+            unary(rpc_methods.FETCH_OFFSETS, self.fetch_offsets, target=self._route_fetch_offsets),
+            unary(rpc_methods.LIST_CONSUMER_GROUPS, self.list_groups, target=self._route_list_groups),
         ]
 
     # -- coordinator lookup ----------------------------------------------------------------------------------------
@@ -275,17 +282,17 @@ class GroupService:
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if create:
-            self._create()
+            self._start_creating_groups_topic()
             raise NotReady("the consumer group coordinators are still being created: try again")
         if not self._view.controller.is_current():
             raise NotReady("this node has not yet received the current consumer groups from the controller")
         raise UnknownGroup(f"there is no consumer group {name}", field="group")
 
-    def _create(self) -> None:
-        if self._creating is None or self._creating.done():
-            self._creating = asyncio.create_task(self._ensure(), name="create-groups-topic")
+    def _start_creating_groups_topic(self) -> None:
+        if self._topic_creation_task is None or self._topic_creation_task.done():
+            self._topic_creation_task = asyncio.create_task(self._ensure_groups_topic(), name="create-groups-topic")
 
-    async def _ensure(self) -> None:
+    async def _ensure_groups_topic(self) -> None:
         try:
             await self._view.controller.ensure_groups_topic(CREATE_WITHIN_MS)
         except RaftmqError:
@@ -297,21 +304,21 @@ class GroupService:
 
     # -- Heartbeat -------------------------------------------------------------------------------------------------
 
-    def _heartbeat_target(self, request: groups_pb2.HeartbeatRequest) -> Target:
-        name = group_name(request.group)
+    def _route_heartbeat(self, request: groups_pb2.HeartbeatRequest) -> LeaderTarget:
+        name = validate_group_name(request.group)
         check_heartbeat(request)
-        return Target(self.coordinator_of(name, create=True), heartbeat_wait_ms(request) + LIMIT_MS)
+        return LeaderTarget(self.coordinator_of(name, create=True), heartbeat_wait_ms(request) + LIMIT_MS)
 
     async def heartbeat(
         self, request: groups_pb2.HeartbeatRequest, context: CallContext
     ) -> groups_pb2.HeartbeatResponse:
         at = self.coordinator_of(request.group, create=True)
-        ids = self._ids(at, request)
+        ids = self._topic_ids_by_name(at, request)
         if not self._view.controller.is_current():
-            expect_known(request, ids)
+            expect_known_topics(request, ids)
         beat = to_member_heartbeat(request, ids)
         if beat.assignor is Assignor.RANGE:
-            self._view.expect_version(RANGE_ASSIGNOR, "assignor")
+            self._view.expect_cluster_version(RANGE_ASSIGNOR, "assignor")
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
         standing = await self._coordinator.heartbeat(
             at, request.group, beat, wait_ms, context.cap_to_remaining(LIMIT_MS)
@@ -321,14 +328,14 @@ class GroupService:
         response = groups_pb2.HeartbeatResponse(
             header=self._view.header(at),
             member_epoch=standing.epoch,
-            assigned=partitions_of(standing.assigned, names),
+            assigned=group_partitions_by_topic(standing.assigned, names),
         )
         interval_ms = min(standing.session_timeout_ms // 3, INTERVAL_MAX_MS)
         response.heartbeat_interval.FromMilliseconds(interval_ms if standing.is_settled else PENDING_INTERVAL_MS)
         response.session_timeout.FromMilliseconds(standing.session_timeout_ms)
         return response
 
-    def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
+    def _topic_ids_by_name(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
         """Return the ids of the member's topics by name.
 
         Ids stored in the group take precedence over possibly stale metadata.
@@ -340,10 +347,10 @@ class GroupService:
 
     # -- offsets ---------------------------------------------------------------------------------------------------
 
-    def _commit_target(self, request: groups_pb2.CommitOffsetsRequest) -> Target:
-        name = group_name(request.group)
+    def _route_commit_offsets(self, request: groups_pb2.CommitOffsetsRequest) -> LeaderTarget:
+        name = validate_group_name(request.group)
         check_commit(request)
-        return Target(self.coordinator_of(name, create=True), LIMIT_MS)
+        return LeaderTarget(self.coordinator_of(name, create=True), LIMIT_MS)
 
     async def commit_offsets(
         self, request: groups_pb2.CommitOffsetsRequest, context: CallContext
@@ -351,7 +358,7 @@ class GroupService:
         at = self.coordinator_of(request.group, create=True)
         if request.from_mirror and not await self._view.controller.catch_up(context.cap_to_remaining(LIMIT_MS) // 2):
             raise NotReady("this node cannot confirm that the topics are still mirrored: the controller is unreachable")
-        wanted, refused = positions_of(request, self._view)
+        wanted, refused = split_committable_offsets(request, self._view)
         errors: list[RaftmqError | None] = []
         if wanted:
             errors = await self._commit(at, request, tuple(wanted), context)
@@ -388,13 +395,13 @@ class GroupService:
         epoch = transaction.producer_epoch
         commit = replace(commit, producer_id=producer_id, producer_epoch=epoch)
         timeout_ms = context.cap_to_remaining(LIMIT_MS)
-        return await self._coordinator.commit_enlisted(at, request.group, commit, enlist, timeout_ms)
+        return await self._coordinator.commit_transactional_offsets(at, request.group, commit, enlist, timeout_ms)
 
-    def _fetch_target(self, request: groups_pb2.FetchOffsetsRequest) -> Target:
-        name = group_name(request.group)
+    def _route_fetch_offsets(self, request: groups_pb2.FetchOffsetsRequest) -> LeaderTarget:
+        name = validate_group_name(request.group)
         if sum(len(topic.partitions) for topic in request.topics) > OFFSETS_MAX:
             raise InvalidArgument(f"a request may name at most {OFFSETS_MAX} partitions", field="topics")
-        return Target(self.coordinator_of(name, create=bool(request.member_id)), LIMIT_MS)
+        return LeaderTarget(self.coordinator_of(name, create=bool(request.member_id)), LIMIT_MS)
 
     async def fetch_offsets(
         self, request: groups_pb2.FetchOffsetsRequest, context: CallContext
@@ -419,17 +426,17 @@ class GroupService:
         if request.member_id:
             assigned = group.assigned_partitions(request.member_id)
             owned = [key for key in assigned if group.owners[key].since <= request.member_epoch]
-            response.assigned.extend(partitions_of(owned, names))
-        doubtful = [key for key in group.pending if _is_among(key, wanted)]
+            response.assigned.extend(group_partitions_by_topic(owned, names))
+        doubtful = [key for key in group.pending if _is_partition_requested(key, wanted)]
         if doubtful and not request.despite_transactions:
             raise NotReady(
                 f"an open transaction has pending offsets for consumer group {group.name}: retry when it has ended",
                 retry_after_ms=DOUBT_RETRY_MS,
             )
-        response.in_doubt.extend(partitions_of(doubtful, names))
+        response.in_doubt.extend(group_partitions_by_topic(doubtful, names))
         for key, committed in sorted(group.offsets.items()):
-            if _is_among(key, wanted):
-                if not self._view.image.has_heard_of(key.topic_id):
+            if _is_partition_requested(key, wanted):
+                if not self._view.image.has_seen_topic_creation(key.topic_id):
                     raise NotReady(
                         f"the consumer group has offsets for topic id {key.topic_id}, which is not in this node's "
                         "metadata yet"
@@ -459,20 +466,20 @@ class GroupService:
 
     # -- ListConsumerGroups ------------------------------------------------------------------------------------
 
-    def _list_target(self, request: groups_pb2.ListConsumerGroupsRequest) -> Responders:
+    def _route_list_groups(self, request: groups_pb2.ListConsumerGroupsRequest) -> Responders:
         topic = self._view.image.topics.get(GROUPS_TOPIC)
         if topic is None:
-            return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
+            return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
                 raise InvalidArgument(
                     f"the index of a group coordinator must be less than {len(topic.partitions)}", field="coordinator"
                 )
-            return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
+            return LeaderTarget(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [
             SubRequest(
                 groups_pb2.ListConsumerGroupsRequest(coordinator=partition.partition),
-                target=Target(partition.group, LIMIT_MS),
+                target=LeaderTarget(partition.group, LIMIT_MS),
             )
             for partition in topic.partitions
         ]
@@ -495,6 +502,6 @@ class GroupService:
     def _merge_listings(
         self, answers: Answers[SubRequest, groups_pb2.ListConsumerGroupsResponse]
     ) -> groups_pb2.ListConsumerGroupsResponse:
-        groups = [group for answer in complete(answers) for group in answer.groups]
+        groups = [group for answer in all_responses_or_raise(answers) for group in answer.groups]
         groups.sort(key=lambda group: group.group)
         return groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header(), groups=groups)

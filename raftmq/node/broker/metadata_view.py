@@ -11,7 +11,7 @@ from typing import Any, NoReturn, Protocol
 
 from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.cross_protocol_queues import limiting_groups
+from raftmq.core.metadata.cross_protocol_queues import groups_with_backlog_limits
 from raftmq.core.metadata.feature_gates import raise_version
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
@@ -48,7 +48,7 @@ NAME_SHOWN = 100
 """Maximum number of characters of a requested name that an error message quotes."""
 
 
-class TransactionParts(Protocol):
+class TransactionAccess(Protocol):
     """The interface through which a leader adds partitions and consumer groups to a transaction, and appends
     transactional records.
     """
@@ -92,19 +92,21 @@ class MetadataView:
         local_partitions: LocalPartitions,
         controller: Controller,
         queues: LocalQueues,
-        transactions: TransactionParts | None = None,
+        transactions: TransactionAccess | None = None,
     ) -> None:
         self.replicas = replicas
         self.local_partitions = local_partitions
         self.controller = controller
         self.queues = queues
-        self.transactions: TransactionParts = transactions or _NoTransactions()
+        self.transactions: TransactionAccess = transactions or _NoTransactions()
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
         """Returns this node's in-memory queues, each with the topic whose ACLs apply. The AMQP listener sets it."""
         self.routing = ExchangeRouting()
-        self._limits: dict[int, tuple[TopicRecord, TopicLimits]] = {}
-        """The results of ``append_limits`` by topic id, which are valid while the metadata is `_limits_image`."""
-        self._limits_image: object = None
+        self._append_limits_cache: dict[int, tuple[TopicRecord, TopicLimits]] = {}
+        """The results of ``append_limits`` by topic id, which are valid while the metadata is
+        `_image_of_cached_limits`.
+        """
+        self._image_of_cached_limits: object = None
 
     @property
     def image(self) -> MetadataImage:
@@ -122,9 +124,9 @@ class MetadataView:
         image = self.controller.image
         topic = image.topics.get(name)
         if topic is None or (topic_id and topic_id != topic.topic_id):
-            if topic_id and not image.has_heard_of(topic_id):
+            if topic_id and not image.has_seen_topic_creation(topic_id):
                 raise NotReady(f"this node's metadata does not include topic id {topic_id} yet", field=f"{field}_id")
-            self.any_topic(name, field)  # raises if there is no such name
+            self.user_or_internal_topic(name, field)  # raises if there is no such name
             raise UnknownTopic(
                 f"topic {name} does not have the id {topic_id}: it may have been recreated", field=f"{field}_id"
             )
@@ -132,7 +134,7 @@ class MetadataView:
             raise InvalidArgument(f"topic {name} is internal to raftmq, and clients cannot use it", field=field)
         return topic
 
-    def any_topic(self, name: str, field: str = "topic") -> TopicRecord:
+    def user_or_internal_topic(self, name: str, field: str = "topic") -> TopicRecord:
         """Return the topic `name`, which may be a user topic or an internal one."""
         if not name:
             raise InvalidArgument("a topic name is required", field=field)
@@ -168,7 +170,7 @@ class MetadataView:
             self.partition(topic, number, f"{field}[{position}]")
         return [topic.partitions[number] for number in sorted(set(numbers))] or list(topic.partitions)
 
-    def by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
+    def partitions_by_leader(self, partitions: Sequence[PartitionRecord]) -> list[list[PartitionRecord]]:
         """Group `partitions` by leader. Each partition without a known leader is returned separately."""
         partitions_by_leader: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
@@ -186,16 +188,16 @@ class MetadataView:
         if topic.mirror_source:
             self.expect_writable(topic)
         image = self.controller.image
-        if image is not self._limits_image:
-            self._limits_image = image
-            self._limits = {}
-        cached = self._limits.get(topic.topic_id)
+        if image is not self._image_of_cached_limits:
+            self._image_of_cached_limits = image
+            self._append_limits_cache = {}
+        cached = self._append_limits_cache.get(topic.topic_id)
         if cached is None or cached[0] is not topic:
             groups = image.queue_groups_of(topic.topic_id)
             settings = topic.settings
-            limiting = limiting_groups(groups) if groups else ()
+            limiting = groups_with_backlog_limits(groups) if groups else ()
             limits = TopicLimits(settings.min_in_sync_replicas, settings.max_batch_bytes, settings.depth, limiting)
-            cached = self._limits[topic.topic_id] = topic, limits
+            cached = self._append_limits_cache[topic.topic_id] = topic, limits
         return cached[1]
 
     def expect_writable(self, topic: TopicRecord) -> None:
@@ -215,7 +217,7 @@ class MetadataView:
             )
         raise TopicReadOnly(f"topic {topic.name} is a mirror, and is read-only until it is promoted", field="topic")
 
-    def expect_version(self, needed: int, field: str = "") -> None:
+    def expect_cluster_version(self, needed: int, field: str = "") -> None:
         """Raise ClusterTooOld unless the cluster version is at least `needed`. Once it is, no node can be downgraded to
         a release that lacks the feature.
         """
@@ -342,7 +344,7 @@ class MetadataView:
 def _encoded_settings(settings: TopicSettings) -> bytes:
     """Return a TopicInfo with only these settings. Writing them takes ten times as long as the rest of a topic."""
     info = broker_pb2.TopicInfo()
-    TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), info)
+    TOPIC_SETTINGS.write(TOPIC_SETTINGS.to_full_dict(settings), info)
     if not settings.message_id_window_ms:  # created before topics had it
         info.message_id_window.FromMilliseconds(DEFAULT_WINDOW.age_ms)
     info.message_id_window_count = info.message_id_window_count or DEFAULT_WINDOW.count
@@ -389,13 +391,13 @@ class RoundRobin:
 
     def __init__(self, replicas: LocalReplicas) -> None:
         self._replicas = replicas
-        self._taken = Counter[str]()
+        self._counter_by_topic = Counter[str]()
 
     def next(self, topic: TopicRecord) -> PartitionId:
         """Return the next partition, round-robin, that this node knows to have a leader."""
-        turn = self._taken[topic.name]
+        turn = self._counter_by_topic[topic.name]
         count = len(topic.partitions)
-        self._taken[topic.name] += 1
+        self._counter_by_topic[topic.name] += 1
         order = [topic.partitions[(turn + step) % count] for step in range(count)]
         led = (partition for partition in order if self._replicas.leader_of(partition.group) is not None)
         return next(led, order[0]).partition

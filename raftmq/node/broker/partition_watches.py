@@ -15,7 +15,7 @@ from typing import Any
 
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import RaftmqError
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.replica.local_replicas import LocalReplicas
 
 WATCH_MS = 50_000
@@ -39,7 +39,7 @@ class PartitionWatches:
     def __init__(self, replicas: LocalReplicas) -> None:
         self._replicas = replicas
         self._watches: dict[tuple[GroupId, Hashable], _Watch] = {}
-        self._tasks = BackgroundTasks("partition-watch", log_bug)
+        self._tasks = BackgroundTasks("partition-watch", log_task_failure)
 
     def find(self, partition: GroupId, key: Hashable) -> asyncio.Task[Any] | None:
         """Return a task that ends when the partition is worth asking, or None if it is now."""
@@ -58,7 +58,7 @@ class PartitionWatches:
         """
         task = self.find(partition, key)
         if task is None or task is asyncio.current_task():
-            task = self._tasks.spawn(self._run(partition, key, news))
+            task = self._tasks.spawn(self._run_watch(partition, key, news))
             self.claim(partition, key, task)
         return task
 
@@ -72,14 +72,14 @@ class PartitionWatches:
 
         task.add_done_callback(forget)
 
-    async def _run(self, partition: GroupId, key: Hashable, news: Callable[[], Awaitable[object]]) -> object:
+    async def _run_watch(self, partition: GroupId, key: Hashable, news: Callable[[], Awaitable[object]]) -> object:
         result = None
         with suppress(RaftmqError):  # the next poll asks the partition, and gets the error itself
-            while not (result := await news()) and self._renew(partition, key):
+            while not (result := await news()) and self._renew_if_used(partition, key):
                 pass
         return result
 
-    def _renew(self, partition: GroupId, key: Hashable) -> bool:
+    def _renew_if_used(self, partition: GroupId, key: Hashable) -> bool:
         watch = self._watches.get((partition, key))
         if watch is None or watch.task is not asyncio.current_task():
             return False

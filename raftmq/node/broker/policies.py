@@ -13,7 +13,13 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import feature_gates, policies
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    LeaderTarget,
+    MethodHandler,
+    controller_handler,
+    unary,
+)
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.controller.proposal_batching import Decide
@@ -27,7 +33,7 @@ class PolicyMethods:
 
     def entries(self) -> list[MethodHandler]:
         changes = (
-            unary(rpc_methods.SET_POLICY, self.set_policy, target=_set_target),
+            unary(rpc_methods.SET_POLICY, self.set_policy, target=_route_set_policy),
             controller_handler(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
         )
         return [
@@ -41,18 +47,20 @@ class PolicyMethods:
     async def set_policy(
         self, request: admin_pb2.SetPolicyRequest, context: CallContext
     ) -> admin_pb2.SetPolicyResponse:
-        policy = _policy_of(request)
-        await self._change(lambda image: policies.set_policy(image, policy, only_new=request.only_new), context)
+        policy = _policy_from_request(request)
+        await self._commit_and_await_rollout(
+            lambda image: policies.set_policy(image, policy, only_new=request.only_new), context
+        )
         return admin_pb2.SetPolicyResponse(header=self._view.controller_header())
 
     async def delete_policy(
         self, request: admin_pb2.DeletePolicyRequest, context: CallContext
     ) -> admin_pb2.DeletePolicyResponse:
         policy = PolicyDeleted(VirtualHost(request.vhost).name, request.name, request.is_operator)
-        await self._change(lambda image: policies.delete_policy(image, policy), context)
+        await self._commit_and_await_rollout(lambda image: policies.delete_policy(image, policy), context)
         return admin_pb2.DeletePolicyResponse(header=self._view.controller_header())
 
-    async def _change(self, decide: Decide, context: CallContext) -> None:
+    async def _commit_and_await_rollout(self, decide: Decide, context: CallContext) -> None:
         """Commit a policy change, and wait until it is applied to the matching queues and exchanges. If that takes more
         than half of the call's remaining time, it continues in the background.
         """
@@ -75,11 +83,11 @@ class PolicyMethods:
         )
 
 
-def _policy_of(request: admin_pb2.SetPolicyRequest) -> PolicySet:
+def _policy_from_request(request: admin_pb2.SetPolicyRequest) -> PolicySet:
     policy = from_message(PolicySet, request.policy)
     return replace(policy, vhost=VirtualHost(policy.vhost).name, apply_to=policy.apply_to or "all")
 
 
-def _set_target(request: admin_pb2.SetPolicyRequest) -> Target:
-    policies.validate_policy(_policy_of(request))
-    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+def _route_set_policy(request: admin_pb2.SetPolicyRequest) -> LeaderTarget:
+    policies.validate_policy(_policy_from_request(request))
+    return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)

@@ -39,7 +39,7 @@ from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, max_wait_ms, validate_li
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WAIT_MIN_MS
-from raftmq.node.broker.poll_batches import readable_response
+from raftmq.node.broker.poll_batches import decompressed_response
 from raftmq.node.broker.poll_watches import PollWatches, ReadPosition
 from raftmq.v1 import broker_pb2, groups_pb2
 
@@ -66,18 +66,18 @@ class PollMethod:
         fetch = broker_pb2.FetchRequest(max_bytes=request.max_bytes, max_wait=request.max_wait)
         validate_limits(fetch)
         wait_ms = max_wait_ms(fetch)
-        positions, are_all = await self._positions(request, context.with_time_limit(LIMIT_MS))
+        positions, are_all = await self._resolve_read_positions(request, context.with_time_limit(LIMIT_MS))
         waiting = context.with_time_limit(context.wait_ms(wait_ms))
         while not are_all and waiting.remaining_ms > LOOK_AGAIN_MS:
             answer = await self._fetch(positions, request, context, LOOK_AGAIN_MS)
             if answer.HasField("next"):
                 return answer
-            positions, are_all = await self._positions(request, context.with_time_limit(LIMIT_MS))
+            positions, are_all = await self._resolve_read_positions(request, context.with_time_limit(LIMIT_MS))
         return await self._fetch(positions, request, context, waiting.remaining_ms)
 
     # -- where to read -----------------------------------------------------------------------------------------------
 
-    async def _positions(
+    async def _resolve_read_positions(
         self, request: groups_pb2.PollRequest, context: CallContext
     ) -> tuple[Sequence[ReadPosition], bool]:
         """Return the offsets from which a group member should read its assigned partitions, and whether all of them are
@@ -100,12 +100,12 @@ class PollMethod:
         starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
         starts |= {(position.topic, position.partition): position.offset for position in known_positions}
         assigned: Iterable[groups_pb2.TopicPartitions] = (
-            _settled_partitions(group, known_positions) if group.in_doubt else group.assigned
+            _partitions_with_stable_offsets(group, known_positions) if group.in_doubt else group.assigned
         )
         positions: list[ReadPosition] = []
         waits = request.max_wait.ToMilliseconds() >= WAIT_MIN_MS
         if waits:
-            positions, assigned = self._split_off_known(assigned, starts, context)
+            positions, assigned = self._split_off_known_positions(assigned, starts, context)
         asked = await self._clamp_positions(assigned, starts, context)
         positions += asked
         if waits and len(positions) > POLLED_MAX:
@@ -114,11 +114,11 @@ class PollMethod:
                     self._watches.watch(position)
         new = [position for position in positions if (position.topic, position.partition) not in starts]
         if new:
-            refused = await self._begin(request, new, context)
+            refused = await self._commit_initial_offsets(request, new, context)
             positions = [position for position in positions if (position.topic, position.partition) not in refused]
         return positions, len(positions) == sum(len(topic.partitions) for topic in group.assigned)
 
-    def _split_off_known(
+    def _split_off_known_positions(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> tuple[list[ReadPosition], list[groups_pb2.TopicPartitions]]:
         """Return the positions about which this node need not ask a leader, and the other partitions."""
@@ -130,7 +130,7 @@ class PollMethod:
             for number in topic.partitions:
                 offset = starts.get((name, number))
                 if offset is not None and (
-                    position := self._local_position(ReadPosition(name, topic.topic_id, number, offset))
+                    position := self._resolve_position_locally(ReadPosition(name, topic.topic_id, number, offset))
                 ):
                     known_positions.append(position)
                 else:
@@ -141,16 +141,16 @@ class PollMethod:
                 self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=name), context.caller)
         return known_positions, others
 
-    def _local_position(self, position: ReadPosition) -> ReadPosition | None:
+    def _resolve_position_locally(self, position: ReadPosition) -> ReadPosition | None:
         """Return `position` with its ``has_more``, if a watch or this node's replica can tell."""
         if self._watches.is_at_end(position):
             return position
-        held = self._held_offsets(position)
+        held = self._locally_readable_offsets(position)
         if held is None or not held.start <= position.offset <= held.stop:
             return None
         return replace(position, has_more=position.offset in held)
 
-    def _held_offsets(self, position: ReadPosition) -> range | None:
+    def _locally_readable_offsets(self, position: ReadPosition) -> range | None:
         """Return the offsets that a member can read from this node's replica, or None if it has none in sync."""
         replicas = self._view.replicas
         group = position.raft_group(self._view)
@@ -159,7 +159,7 @@ class PollMethod:
         replica = replicas.group(group)
         return None if replica is None else range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
 
-    async def _begin(
+    async def _commit_initial_offsets(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
     ) -> set[tuple[str, int]]:
         """Commit the starting offsets of partitions that a consumer group reads for the first time. The records are
@@ -236,7 +236,7 @@ class PollMethod:
         due = [position for position in positions if position.has_more]
         self._rng.shuffle(due)
         for position in due:
-            answer = await self._fetch_backlog(position, request, context)
+            answer = await self._fetch_from_local_replica(position, request, context)
             if answer.HasField("next"):
                 return answer  # otherwise there were only transaction markers and aborted records
         wait_ms = min(wait_ms, context.wait_ms(CALL_MAX_MS))
@@ -248,22 +248,22 @@ class PollMethod:
             if (news := await self._watches.wait(positions, waiting)) is None:
                 return groups_pb2.PollResponse(header=self._view.header())
             with suppress(RaftmqError):  # it is reported below, unless other partitions can be read
-                answer = await self._take_fetched(*news, request, context)
+                answer = await self._take_watch_result(*news, request, context)
                 if answer.HasField("next"):
                     return answer
             wait_ms = waiting.remaining_ms
         return await self._fetch_any(positions, request, context, wait_ms)
 
-    async def _fetch_backlog(
+    async def _fetch_from_local_replica(
         self, position: ReadPosition, request: groups_pb2.PollRequest, context: CallContext
     ) -> groups_pb2.PollResponse:
         """Fetch from this node's replica if that has the records, so that they need not pass through two nodes."""
-        if position.offset in (self._held_offsets(position) or ()):
+        if position.offset in (self._locally_readable_offsets(position) or ()):
             with suppress(RaftmqError):  # the leader decides what is an error
                 return await self._fetch_any([position], request, context, 0, any_replica=True)
         return await self._fetch_any([position], request, context, 0)
 
-    async def _take_fetched(
+    async def _take_watch_result(
         self,
         position: ReadPosition,
         fetched: broker_pb2.FetchResponse | None,
@@ -274,7 +274,7 @@ class PollMethod:
         if fetched is None:
             return await self._fetch_any([position], request, replace(context, wait_for_leader=False), 0)
         self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=position.topic), context.caller)
-        response = await self._respond(request, [(position, fetched)])
+        response = await self._build_response(request, [(position, fetched)])
         if response.next.offset >= fetched.last_stable_offset:
             self._watches.watch(replace(position, offset=response.next.offset))
         return response
@@ -295,9 +295,9 @@ class PollMethod:
             part.request.any_replica = any_replica
         plan = FanOut(parts, list, CALL_MAX_MS, until=_has_records)
         answers = await self._dispatcher.fan_out(rpc_methods.FETCH, plan, context)
-        return await self._respond(request, [(part.about, answer) for part, answer in answers])
+        return await self._build_response(request, [(part.about, answer) for part, answer in answers])
 
-    async def _respond(
+    async def _build_response(
         self, request: groups_pb2.PollRequest, answers: Answers[ReadPosition, broker_pb2.FetchResponse]
     ) -> groups_pb2.PollResponse:
         """Build the Poll response from the first fetch that returned records. The response is empty if no partition had
@@ -310,17 +310,17 @@ class PollMethod:
             if isinstance(answer, RaftmqError):
                 errors.append(_with_error_location(answer, position))
             elif _has_records(answer) or (request.accepts_empty and answer.next_offset > position.offset):
-                return await self._with_records(request, position, answer)
+                return await self._build_records_response(request, position, answer)
         if errors and len(errors) == len(answers):
             raise errors[0]
         return groups_pb2.PollResponse(header=self._view.header())
 
-    async def _with_records(
+    async def _build_records_response(
         self, request: groups_pb2.PollRequest, position: ReadPosition, fetched: broker_pb2.FetchResponse
     ) -> groups_pb2.PollResponse:
         max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
         try:
-            readout = await readable_response(
+            readout = await decompressed_response(
                 fetched, position.offset, max_bytes, self._dispatcher.budget, accepts_batches=request.accepts_batches
             )
         except DataLoss as error:
@@ -337,7 +337,7 @@ class PollMethod:
         return response
 
 
-def _settled_partitions(
+def _partitions_with_stable_offsets(
     group: groups_pb2.FetchOffsetsResponse, known_positions: Iterable[groups_pb2.OffsetToCommit]
 ) -> list[groups_pb2.TopicPartitions]:
     """Return a member's assigned partitions, without those whose offsets are being committed by an unfinished

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset, Term
-from raftmq.core.records.batch import FLAG_SPARSE, open_record_set, seal_batch
+from raftmq.core.records.batch import FLAG_SPARSE, build_batch, decode_record_set
 from raftmq.errors import CorruptBatch
 from raftmq.node.broker.fetch import unpack
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2
 
 
-async def readable_response(
+async def decompressed_response(
     fetched: broker_pb2.FetchResponse, offset: int, max_bytes: int, budget: MemoryBudget, *, accepts_batches: bool
 ) -> broker_pb2.FetchResponse:
     """Return the response to a Fetch from `offset` with uncompressed batches if those are accepted, and otherwise with
@@ -23,14 +23,14 @@ async def readable_response(
     response = broker_pb2.FetchResponse()
     with Reservation(budget, Purpose.RESPONSES) as memory:
         if accepts_batches:
-            await _decompress(response, fetched, max_bytes, memory)
+            await _add_decompressed_batches(response, fetched, max_bytes, memory)
         if not response.batches:  # plain records can begin and end within a batch
             response.next_offset = fetched.next_offset
-            await unpack(response, _rows(fetched), offset, max_bytes, memory)
+            await unpack(response, _to_batch_rows(fetched), offset, max_bytes, memory)
     return response
 
 
-async def _decompress(
+async def _add_decompressed_batches(
     response: broker_pb2.FetchResponse, fetched: broker_pb2.FetchResponse, max_bytes: int, memory: Reservation
 ) -> None:
     """Add the batches of `fetched` to `response`, up to the first that is corrupt or does not fit."""
@@ -41,7 +41,7 @@ async def _decompress(
         if size > max_bytes or not memory.try_resize(size):
             return
         try:
-            raw = open_record_set(batch.header, batch.records)[1] if batch.header.codec else batch.records
+            raw = decode_record_set(batch.header, batch.records)[1] if batch.header.codec else batch.records
         except CorruptBatch:
             return
         added = response.batches.add(
@@ -50,13 +50,13 @@ async def _decompress(
             append_time_ms=batch.append_time_ms,
             header=batch.header,
         )
-        added.records = seal_batch(added.header, raw).records
-        if must_pause():
+        added.records = build_batch(added.header, raw).records
+        if is_budget_exhausted():
             await pause()
     response.next_offset = fetched.next_offset
 
 
-def _rows(fetched: broker_pb2.FetchResponse) -> list[BatchRow]:
+def _to_batch_rows(fetched: broker_pb2.FetchResponse) -> list[BatchRow]:
     ends = [*(batch.base_offset for batch in fetched.batches[1:]), fetched.next_offset]
     return [
         BatchRow(

@@ -5,7 +5,7 @@ partitions them by key, builds the batch and validates it.
 
     ProduceRequest ──> produce (a task waits) ──┐
     ProduceRequest ──> begin (a callback) ──────┼──> one prepared append ──> LocalPartitions
-    CheckedAppend ───> begin_checked ───────────┘
+    CheckedAppend ───> begin_checked_append ───────────┘
 """
 
 from __future__ import annotations
@@ -26,28 +26,33 @@ from raftmq.core.records.batch import (
     HEADER_BYTES,
     CheckedBatch,
     PlainRecords,
-    Sequencing,
+    SequenceCheckMode,
+    as_transactional,
     check_batch,
     check_message_id,
     check_records,
-    in_transaction,
+    decode_records_lazily,
     make_batch,
     merge_records,
-    open_records,
     partition_for_key,
     plain_records,
 )
-from raftmq.core.records.column_decoder import check_keys
-from raftmq.core.records.deduplication_ids import check_record_ids, named_batch
+from raftmq.core.records.column_decoder import check_batch_has_keys
+from raftmq.core.records.deduplication_ids import build_batch_with_ids, check_record_ids
 from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.fan_out import partial_results as partial_answers
-from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders, SubRequest, Target
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, Respond, Responders, SubRequest
+from raftmq.node.broker.dispatch.request_validation import (
+    OFFSET_MAX,
+    check_transaction,
+    expect_at_most,
+    read_duration_ms,
+)
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
-from raftmq.node.controller.producer_id_ranges import is_foreign
+from raftmq.node.controller.producer_id_ranges import is_from_other_cluster
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done, TopicLimits
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
@@ -79,10 +84,12 @@ class ProduceMethod:
 
     def __init__(self, view: MetadataView, default_timeout_ms: int) -> None:
         self._view = view
-        self._timeout_ms = partial(duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS)
-        self._turns = RoundRobin(view.replicas)
+        self._read_timeout_ms = partial(
+            read_duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS
+        )
+        self._round_robin = RoundRobin(view.replicas)
         """Chooses partitions for requests that have neither a key nor a partition."""
-        self._checked_producers: set[int] = set()
+        self._checked_producer_ids: set[int] = set()
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
         """Validate a produce request, and return the partition leader or leaders to which it must be routed.
@@ -91,29 +98,33 @@ class ProduceMethod:
         into one request for each.
         """
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        _check_shape(request, topic)
+        _check_request_fields(request, topic)
         acks_of(request)
-        timeout_ms = self._timeout_ms(request)
+        timeout_ms = self._read_timeout_ms(request)
         if request.record_ids:
-            self._view.expect_version(RECORD_IDS)
+            self._view.expect_cluster_version(RECORD_IDS)
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
-            return Target(partition.group, timeout_ms, request.no_forward)
-        positions_of = self._positions_of(request, len(topic.partitions))
+            return LeaderTarget(partition.group, timeout_ms, request.no_forward)
+        positions_of = self._positions_by_partition(request, len(topic.partitions))
         if len(positions_of) > 1:
-            return FanOut(self._parts(request, topic, positions_of, timeout_ms), self.merge, timeout_ms)
+            return FanOut(
+                self._split_by_partition(request, topic, positions_of, timeout_ms), self.merge_responses, timeout_ms
+            )
         reroute = None if positions_of else partial(self._reroute, request)
-        request.partition = next(iter(positions_of)) if positions_of else self._turns.next(topic)
+        request.partition = next(iter(positions_of)) if positions_of else self._round_robin.next(topic)
         group = topic.partitions[request.partition].group
-        return Target(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
+        return LeaderTarget(group, timeout_ms, request.no_forward, amended=True, reroute=reroute)
 
     def parts(self, request: broker_pb2.ProduceRequest, topic: TopicRecord, count: int) -> list[SubRequest]:
         """Validate a produce request that has a message id, and split it by partition as if `topic` had `count`
         partitions. Deduplication uses this to find where the records of a retry went before the topic grew.
         """
-        _check_shape(request, topic)
+        _check_request_fields(request, topic)
         acks_of(request)
-        return self._parts(request, topic, self._positions_of(request, count), self._timeout_ms(request))
+        return self._split_by_partition(
+            request, topic, self._positions_by_partition(request, count), self._read_timeout_ms(request)
+        )
 
     def _reroute(self, request: broker_pb2.ProduceRequest) -> Responders:
         request.ClearField("partition")
@@ -123,13 +134,13 @@ class ProduceMethod:
         """Append the request's records as the partition leader. The request has already been validated and routed."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         limits = self._view.append_limits(topic)
-        prepared = _, partition, append, timeout_ms = self._prepare(request, context, topic, limits)
+        prepared = _, partition, append, timeout_ms = self._prepare_append(request, context, topic, limits)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             ack = await self._view.transactions.append(partition.group, key, append, request.transaction, timeout_ms)
         else:
             ack = await self._view.local_partitions.append(partition.group, append, timeout_ms)
-        return self._answer(prepared, ack)
+        return self._build_response(prepared, ack)
 
     def begin(self, request: broker_pb2.ProduceRequest, context: CallContext, settle: Respond) -> bool:
         """Start appending a produce request without an asyncio task, if the leader can do so immediately. Return
@@ -140,10 +151,10 @@ class ProduceMethod:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if (limits := self._view.append_limits(topic)).may_block:
             return False  # before the records are validated, which `produce` would repeat
-        prepared = self._prepare(request, context, topic, limits)
-        return self._begin(prepared, lambda ack: settle(partial(self._answer, prepared, ack)))
+        prepared = self._prepare_append(request, context, topic, limits)
+        return self._begin_prepared_append(prepared, lambda ack: settle(partial(self._build_response, prepared, ack)))
 
-    def begin_checked(self, append: CheckedAppend, done: Done) -> bool:
+    def begin_checked_append(self, append: CheckedAppend, done: Done) -> bool:
         """Start appending records that a front end has validated, after the checks that depend on the topic.
 
         Return False if only a Produce call can append them, or can say why not. Raises RaftmqError.
@@ -157,35 +168,35 @@ class ProduceMethod:
             limits = self._view.append_limits(topic)
         except (UnknownTopic, NotReady):
             return False  # a call waits for the metadata
-        if isinstance(records, PlainRecords) and not _may_share_entry(records, limits):
+        if isinstance(records, PlainRecords) and not _may_share_log_entry(records, limits):
             records = merge_records([records])
         if isinstance(records, CheckedBatch) and (records.transaction or records.size > limits.max_batch_bytes):
             return False
         if not topic.settings.deletes:
-            _check_keys_of(records)
+            _check_records_have_keys(records)
         request = AppendRequest(records, append.acks, limits)
         timeout_ms = min(append.timeout_ms, TIMEOUT_MAX_MS)
-        return self._begin(_PreparedAppend(topic, partition, request, timeout_ms), done)
+        return self._begin_prepared_append(_PreparedAppend(topic, partition, request, timeout_ms), done)
 
-    def _begin(self, prepared: _PreparedAppend, done: Done) -> bool:
+    def _begin_prepared_append(self, prepared: _PreparedAppend, done: Done) -> bool:
         _, partition, append, timeout_ms = prepared
         return self._view.local_partitions.begin_append(partition.group, append, timeout_ms, done)
 
-    def _prepare(
+    def _prepare_append(
         self, request: broker_pb2.ProduceRequest, context: CallContext, topic: TopicRecord, limits: TopicLimits
     ) -> _PreparedAppend:
         partition = self._view.partition(topic, request.partition)
         records: PlainRecords | CheckedBatch | None = _batchable_records(request, limits)
         if records is None:
-            records = _batch_of(request, topic)
+            records = _checked_batch_of(request, topic)
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
                 cluster_version = self._view.image.cluster_version
                 records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
-            elif records.producer_id not in self._checked_producers and not records.transaction:
+            elif records.producer_id not in self._checked_producer_ids and not records.transaction:
                 self._check_producer(records.producer_id)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
-        return _PreparedAppend(topic, partition, append, context.cap_to_remaining(self._timeout_ms(request)))
+        return _PreparedAppend(topic, partition, append, context.cap_to_remaining(self._read_timeout_ms(request)))
 
     def _check_producer(self, producer_id: int) -> None:
         """Reject a producer of another cluster, whose earlier batches are not here.
@@ -194,26 +205,26 @@ class ProduceMethod:
         mistaken for local ones. So are transactions, whose coordinator checks the id and keeps it through a restore.
         """
         controller = self._view.controller
-        if is_foreign(producer_id, controller.cluster_id, controller.image.next_producer_id):
+        if is_from_other_cluster(producer_id, controller.cluster_id, controller.image.next_producer_id):
             raise PreconditionFailed(
                 f"producer id {producer_id} belongs to another cluster: check the address, or create a new producer",
                 field="batch.header.producer_id",
             )
-        if len(self._checked_producers) >= CHECKED_PRODUCERS_MAX:
-            self._checked_producers.clear()
-        self._checked_producers.add(producer_id)
+        if len(self._checked_producer_ids) >= CHECKED_PRODUCERS_MAX:
+            self._checked_producer_ids.clear()
+        self._checked_producer_ids.add(producer_id)
 
-    def _answer(self, prepared: _PreparedAppend, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
+    def _build_response(self, prepared: _PreparedAppend, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
         if isinstance(ack, RaftmqError):
             raise ack
         topic, partition, _, _ = prepared
         return broker_pb2.ProduceResponse(
             header=self._view.header(partition.group, ack.term),
-            receipt=receipt_of(topic, partition.partition, ack),
+            receipt=build_receipt(topic, partition.partition, ack),
             high_watermark=self._view.high_watermark(partition.group),
         )
 
-    def merge(self, answers: Answers[SubRequest, broker_pb2.ProduceResponse]) -> Message:
+    def merge_responses(self, answers: Answers[SubRequest, broker_pb2.ProduceResponse]) -> Message:
         """Merge the responses into one that has a result for each partition."""
         merged = broker_pb2.ProduceResponse(header=self._view.header())
         for part, answer in partial_answers(answers):
@@ -225,7 +236,9 @@ class ProduceMethod:
                 result.high_watermark = answer.high_watermark
         return merged
 
-    def _positions_of(self, request: broker_pb2.ProduceRequest, count: int) -> Mapping[PartitionId, Sequence[int]]:
+    def _positions_by_partition(
+        self, request: broker_pb2.ProduceRequest, count: int
+    ) -> Mapping[PartitionId, Sequence[int]]:
         """Group the record indexes by target partition, for a topic with `count` partitions.
 
         An empty result means that the records may go to any partition.
@@ -244,7 +257,7 @@ class ProduceMethod:
         return {}
 
     @staticmethod
-    def _parts(
+    def _split_by_partition(
         request: broker_pb2.ProduceRequest,
         topic: TopicRecord,
         positions_of: Mapping[PartitionId, Sequence[int]],
@@ -269,12 +282,12 @@ class ProduceMethod:
             )
             if request.HasField("timeout"):
                 part.timeout.CopyFrom(request.timeout)
-            target = Target(topic.partitions[partition].group, timeout_ms, request.no_forward)
+            target = LeaderTarget(topic.partitions[partition].group, timeout_ms, request.no_forward)
             parts.append(SubRequest(part, positions, target))
         return parts
 
 
-def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None:
+def _check_request_fields(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None:
     if request.HasField("batch"):
         if request.records:
             raise InvalidArgument("a request must have either a batch or plain records, not both", field="records")
@@ -285,7 +298,7 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
     if request.message_id:
         check_message_id(request.message_id, "message_id")
     if request.record_ids:
-        _check_named(request)
+        _check_record_id_usage(request)
     if request.former_record_ids:
         check_record_ids(request.former_record_ids, len(request.record_ids), "former_record_ids")
     if request.HasField("transaction"):
@@ -302,10 +315,10 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
             field="records",
         )
     if not topic.settings.deletes:
-        check_keys(request.records, "records")
+        check_batch_has_keys(request.records, "records")
 
 
-def _check_named(request: broker_pb2.ProduceRequest) -> None:
+def _check_record_id_usage(request: broker_pb2.ProduceRequest) -> None:
     if not request.HasField("partition"):
         raise InvalidArgument(
             "a partition is required when records have ids, because deduplication is per partition", field="partition"
@@ -330,48 +343,48 @@ def _batchable_records(request: broker_pb2.ProduceRequest, limits: TopicLimits) 
     if limits.is_bounded:
         return None
     records = plain_records(request.records)
-    return records if _may_share_entry(records, limits) else None
+    return records if _may_share_log_entry(records, limits) else None
 
 
-def _may_share_entry(records: PlainRecords, limits: TopicLimits) -> bool:
+def _may_share_log_entry(records: PlainRecords, limits: TopicLimits) -> bool:
     """If a backlog limit of the partition or a queue group applies, each request must be admitted separately."""
     return not limits.is_bounded and records.size + HEADER_BYTES <= limits.max_batch_bytes
 
 
-def _check_keys_of(records: CheckedBatch | PlainRecords) -> None:
+def _check_records_have_keys(records: CheckedBatch | PlainRecords) -> None:
     if isinstance(records, PlainRecords):
-        check_keys(types_pb2.RecordSet.FromString(records.payload).records, "records")
+        check_batch_has_keys(types_pb2.RecordSet.FromString(records.payload).records, "records")
     else:
         header = types_pb2.BatchHeader.FromString(records.header_bytes)
-        check_keys(types_pb2.RecordBatch(header=header, records=records.payload), "batch.records")
+        check_batch_has_keys(types_pb2.RecordBatch(header=header, records=records.payload), "batch.records")
 
 
 def with_kafka_sequences(batch: CheckedBatch, cluster_version: int, *, resumes: bool) -> CheckedBatch:
     """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version supports them."""
     if not batch.producer_id or cluster_version < KAFKA_SEQUENCES:
         return batch
-    return replace(batch, sequencing=Sequencing.RESUMING if resumes else Sequencing.WRAPPING)
+    return replace(batch, sequencing=SequenceCheckMode.RESUMING if resumes else SequenceCheckMode.WRAPPING)
 
 
-def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> CheckedBatch:
+def _checked_batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> CheckedBatch:
     transaction = request.transaction if request.HasField("transaction") else None
     if request.HasField("batch"):
         checked = check_batch(
             request.batch, max_batch_bytes=topic.settings.max_batch_bytes, transaction=transaction
         )  # fmt: skip
         if not topic.settings.deletes:
-            check_keys(request.batch, "batch.records")
+            check_batch_has_keys(request.batch, "batch.records")
         if request.check_records:
             expect_at_most(PLAIN_RECORDS_MAX, checked.count, "batch.header.count")
-            check_records(open_records(request.batch.header, request.batch.records), "batch.records")
+            check_records(decode_records_lazily(request.batch.header, request.batch.records), "batch.records")
         return checked
     if request.record_ids:
-        return named_batch(
+        return build_batch_with_ids(
             request.records, request.record_ids, topic.settings.max_batch_bytes, request.former_record_ids
         )
     made = make_batch(request.records, message_id=request.message_id, field="records")
     batch = check_batch(made, max_batch_bytes=topic.settings.max_batch_bytes, field="records")
-    return batch if transaction is None else in_transaction(batch, transaction)
+    return batch if transaction is None else as_transactional(batch, transaction)
 
 
 def acks_of(request: broker_pb2.ProduceRequest | queue_pb2.AckAndPublishRequest) -> Acks:
@@ -381,7 +394,7 @@ def acks_of(request: broker_pb2.ProduceRequest | queue_pb2.AckAndPublishRequest)
     return acks
 
 
-def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb2.Receipt:
+def build_receipt(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb2.Receipt:
     receipt = types_pb2.Receipt(
         topic=topic.name,
         topic_id=topic.topic_id,

@@ -26,7 +26,7 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2
 
 IN_FLIGHT_MAX = 128
@@ -66,13 +66,13 @@ class _Pipeline:
         self._dispatcher = dispatcher
         self._stream = stream
         self._tasks: set[asyncio.Task[None]] = set()
-        self._newest: dict[Place, asyncio.Task[None]] = {}
+        self._last_task_by_partition: dict[Place, asyncio.Task[None]] = {}
         """The latest task for each partition."""
-        self._looking: dict[Place, asyncio.Task[None]] = {}
+        self._tasks_awaiting_metadata: dict[Place, asyncio.Task[None]] = {}
         """The latest task for each partition that had to wait for topic metadata. Nothing may overtake it."""
-        self._results: deque[tuple[int, Outcome, int, int]] = deque()
+        self._unsent_results: deque[tuple[int, Outcome, int, int]] = deque()
         """Correlation id, result, bytes of the request, and how many of them were taken from the stream's allowance."""
-        self._joins = False
+        self._may_batch_results = False
         self._count = 0
         self._bytes = 0
         # Invariant: both cover every request that has been read and whose result has not been sent.
@@ -82,27 +82,27 @@ class _Pipeline:
     async def read(self) -> None:
         """Read requests until the stream ends. Raises InvalidArgument or MessageTooLarge for a malformed message."""
         async for message in self._stream.requests():
-            self._joins = self._joins or message.join_results
-            for request, size in _split(message) if message.more else ((message, message.ByteSize()),):
-                if request is not message and must_pause():
+            self._may_batch_results = self._may_batch_results or message.join_results
+            for request, size in _split_joined_requests(message) if message.more else ((message, message.ByteSize()),):
+                if request is not message and is_budget_exhausted():
                     await pause()
-                while not self._fits(size):
+                while not self._fits_in_flight_limits(size):
                     await self._has_room.wait()
                 self._count += 1
                 self._bytes += size
-                self._start(request, size)
+                self._start_request(request, size)
 
-    def _fits(self, size: int) -> bool:
+    def _fits_in_flight_limits(self, size: int) -> bool:
         """Return whether a request fits the in-flight limits. An oversized request fits if it is alone."""
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
-    def _start(self, request: Request, size: int) -> None:
+    def _start_request(self, request: Request, size: int) -> None:
         context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
 
         taken = 0
 
         def settle(outcome: Outcome) -> None:
-            self._results.append((request.correlation_id, outcome, size, taken))
+            self._unsent_results.append((request.correlation_id, outcome, size, taken))
             self._has_results.wake()
 
         produce = request.produce
@@ -110,7 +110,7 @@ class _Pipeline:
         try:
             self._stream.allowance.take(size)
             taken = size
-            responders = self._find(produce, context)
+            responders = self._try_route(produce, context)
             if (
                 responders
                 and not self._tasks
@@ -120,17 +120,17 @@ class _Pipeline:
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             settle(partial(_raise, error))
             return
-        before = self._newest.get(partition)
-        looking = self._looking.get(partition)
-        task = self._newest[partition] = asyncio.create_task(
+        before = self._last_task_by_partition.get(partition)
+        looking = self._tasks_awaiting_metadata.get(partition)
+        task = self._last_task_by_partition[partition] = asyncio.create_task(
             self._append(produce, before, looking, responders, context, settle), name="produce-stream-batch"
         )
         if responders is None:
-            self._looking[partition] = task
+            self._tasks_awaiting_metadata[partition] = task
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_task_done, partition))
 
-    def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
+    def _try_route(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
         """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
         try:
             return self._dispatcher.find(rpc_methods.PRODUCE, request, context)
@@ -139,7 +139,7 @@ class _Pipeline:
 
     def _on_task_done(self, partition: Place, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        for tasks in (self._newest, self._looking):
+        for tasks in (self._last_task_by_partition, self._tasks_awaiting_metadata):
             if tasks.get(partition) is task:
                 del tasks[partition]
 
@@ -187,7 +187,7 @@ class _Pipeline:
         has finished and no request is in flight.
         """
         reader.add_done_callback(lambda _: self._has_results.wake())
-        results = self._results
+        results = self._unsent_results
         is_first = True
         while self._count or not reader.done():
             if not results:
@@ -196,7 +196,7 @@ class _Pipeline:
             correlation_id, outcome, size, taken = results.popleft()
             message = self._build_response(correlation_id, outcome)
             count = 1
-            while results and self._joins:
+            while results and self._may_batch_results:
                 correlation_id, outcome, its_size, its_taken = results.popleft()
                 message.more.append(self._build_response(correlation_id, outcome))
                 count = count + 1
@@ -215,7 +215,9 @@ class _Pipeline:
         try:
             return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, response=outcome())
         except Exception as error:  # noqa: BLE001  a result like any other
-            return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, error=self._stream.report(error))
+            return broker_pb2.ProduceStreamResponse(
+                correlation_id=correlation_id, error=self._stream.report_request_error(error)
+            )
 
     async def cancel(self) -> None:
         """Cancel all waits, because the client has gone. Records that were appended stay appended."""
@@ -225,7 +227,7 @@ class _Pipeline:
             await asyncio.wait(set(self._tasks))
 
 
-def _split(message: broker_pb2.ProduceStreamRequest) -> list[tuple[Request, int]]:
+def _split_joined_requests(message: broker_pb2.ProduceStreamRequest) -> list[tuple[Request, int]]:
     """Return the requests of a joined message with their sizes. Raises MessageTooLarge.
 
     They are copies, so that a request in flight does not keep the memory of the others.

@@ -22,9 +22,14 @@ from raftmq.core.transactions.transaction import GROUPS_MAX, PARTS_MAX, State, T
 from raftmq.errors import InvalidArgument, NotReady, UnknownTopic, UnknownTransaction
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, milliseconds, transaction_id
+from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise, is_error
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import (
+    check_transaction,
+    duration_from_ms,
+    read_duration_ms,
+    validate_transactional_id,
+)
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.controller.controller import Controller
@@ -59,13 +64,13 @@ class TransactionService:
         self._authorizer = authorizer
 
     def entries(self) -> list[MethodHandler]:
-        of_transaction: Callable[..., Target] = self._target_of_transaction
+        of_transaction: Callable[..., LeaderTarget] = self._target_of_transaction
         return [
             unary(rpc_methods.BEGIN_TRANSACTION, self.begin, target=self._begin_target),
             unary(rpc_methods.END_TRANSACTION, self.end, target=of_transaction),
             unary(rpc_methods.ENLIST, self.enlist, target=of_transaction),
-            unary(rpc_methods.ABORT_TRANSACTION, self.abort, target=self._named_target),
-            unary(rpc_methods.DESCRIBE_TRANSACTION, self.describe, target=self._named_target),
+            unary(rpc_methods.ABORT_TRANSACTION, self.abort, target=self._target_of_transactional_id),
+            unary(rpc_methods.DESCRIBE_TRANSACTION, self.describe, target=self._target_of_transactional_id),
             unary(rpc_methods.LIST_TRANSACTIONS, self.list, target=self._list_target),
         ]
 
@@ -83,16 +88,16 @@ class TransactionService:
             raise NotReady("this node has not yet learned from the controller which nodes coordinate transactions")
         raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
 
-    def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
-        transaction_id(request.id)
-        _open_ms(request, self._timeout_max_ms)
+    def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> LeaderTarget | None:
+        validate_transactional_id(request.id)
+        _transaction_timeout_ms(request, self._timeout_max_ms)
         if TRANSACTIONS_TOPIC not in self._view.image.topics:
             return None  # this node creates the topic first and reports any error
-        return Target(self.coordinator_of(request.id), LIMIT_MS)
+        return LeaderTarget(self.coordinator_of(request.id), LIMIT_MS)
 
     def _target_of_transaction(
         self, request: transactions_pb2.EndTransactionRequest | transactions_pb2.EnlistRequest
-    ) -> Target:
+    ) -> LeaderTarget:
         check_transaction(request.transaction)
         if isinstance(request, transactions_pb2.EnlistRequest):
             if len(request.partitions) > PARTS_MAX:
@@ -103,13 +108,13 @@ class TransactionService:
                 raise InvalidArgument(
                     f"at most {GROUPS_MAX} consumer groups are allowed, but got {len(request.groups)}", field="groups"
                 )
-        return Target(self.coordinator_of(request.transaction.id), LIMIT_MS)
+        return LeaderTarget(self.coordinator_of(request.transaction.id), LIMIT_MS)
 
-    def _named_target(
+    def _target_of_transactional_id(
         self, request: transactions_pb2.DescribeTransactionRequest | transactions_pb2.AbortTransactionRequest
-    ) -> Target:
-        transaction_id(request.id)
-        return Target(self.coordinator_of(request.id), LIMIT_MS)
+    ) -> LeaderTarget:
+        validate_transactional_id(request.id)
+        return LeaderTarget(self.coordinator_of(request.id), LIMIT_MS)
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
@@ -127,17 +132,22 @@ class TransactionService:
         at = self.coordinator_of(request.id)
         transaction = self._coordinator.machine(at).transactions.get(request.id)
         if transaction is not None and self._authorizer is not None:
-            self._authorizer.expect_owner(context.caller, transaction.producer_id, "id")
+            self._authorizer.expect_producer_owner(context.caller, transaction.producer_id, "id")
         expected = (request.producer_id, request.producer_epoch) if request.producer_id else None
-        open_ms = _open_ms(request, self._timeout_max_ms)
+        open_ms = _transaction_timeout_ms(request, self._timeout_max_ms)
         taken = await self._coordinator.begin(
-            at, request.id, expected, open_ms, partial(self._new_id, context), context.cap_to_remaining(LIMIT_MS)
+            at,
+            request.id,
+            expected,
+            open_ms,
+            partial(self._allocate_producer_id, context),
+            context.cap_to_remaining(LIMIT_MS),
         )
         return transactions_pb2.BeginTransactionResponse(
             header=self._view.header(at), producer_id=taken.producer_id, producer_epoch=taken.epoch
         )
 
-    async def _new_id(self, context: CallContext) -> ProducerId:
+    async def _allocate_producer_id(self, context: CallContext) -> ProducerId:
         producer_id = await self._view.controller.producer_ids.allocate(1, context.cap_to_remaining(LIMIT_MS))
         if self._authorizer is not None:
             producer_id = await self._authorizer.tag_producer_id(context.caller, producer_id)
@@ -197,7 +207,7 @@ class TransactionService:
             transaction=_to_listing(request.id, transaction, self._coordinator.log_tick(at)),
             groups=sorted(transaction.groups),
         )
-        response.timeout.CopyFrom(milliseconds(transaction.timeout_ms))
+        response.timeout.CopyFrom(duration_from_ms(transaction.timeout_ms))
         if transaction.started_ms:
             response.started_at.FromMilliseconds(transaction.started_ms)
         for key in sorted(transaction.partitions):
@@ -210,18 +220,18 @@ class TransactionService:
     def _list_target(self, request: transactions_pb2.ListTransactionsRequest) -> Responders:
         topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
-            return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
+            return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
             if request.coordinator >= len(topic.partitions):
                 raise InvalidArgument(
                     f"the index of a transaction coordinator must be less than {len(topic.partitions)}",
                     field="coordinator",
                 )
-            return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
+            return LeaderTarget(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [
             SubRequest(
                 transactions_pb2.ListTransactionsRequest(coordinator=partition.partition, states=request.states),
-                target=Target(partition.group, LIMIT_MS),
+                target=LeaderTarget(partition.group, LIMIT_MS),
             )
             for partition in topic.partitions
         ]
@@ -245,17 +255,17 @@ class TransactionService:
     def _merge_listings(
         self, answers: Answers[SubRequest, transactions_pb2.ListTransactionsResponse]
     ) -> transactions_pb2.ListTransactionsResponse:
-        listings = [listing for answer in complete(answers) for listing in answer.transactions]
+        listings = [listing for answer in all_responses_or_raise(answers) for listing in answer.transactions]
         listings.sort(key=lambda listing: (-listing.open_for.ToMilliseconds(), listing.id))
         return transactions_pb2.ListTransactionsResponse(header=self._view.controller_header(), transactions=listings)
 
 
-def _open_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> int:
+def _transaction_timeout_ms(request: transactions_pb2.BeginTransactionRequest, max_ms: int) -> int:
     """Return the transaction timeout. Too large a value is rejected, not clamped, because the client relies on it."""
     if request.timeout.ToMilliseconds() > max_ms:
         text = f"the transaction timeout must be at most {max_ms // 1000} s; see timeouts.transaction_timeout_max_ms"
         raise InvalidArgument(text, field="timeout")
-    return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
+    return read_duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=max_ms)
 
 
 def _to_listing(name: str, transaction: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
@@ -266,11 +276,11 @@ def _to_listing(name: str, transaction: Transaction, log_tick: int) -> transacti
         state=transactions_pb2.TransactionState.ValueType(transaction.state.value),
     )
     if transaction.state is State.OPEN:
-        listing.open_for.CopyFrom(milliseconds(max(1, log_tick - transaction.started_tick)))
+        listing.open_for.CopyFrom(duration_from_ms(max(1, log_tick - transaction.started_tick)))
     return listing
 
 
-class _Turns:
+class _CountedLock:
     """A FIFO lock with a count of the tasks that hold or await it.
 
     A new task cannot overtake waiters that have yet to wake up.
@@ -288,7 +298,7 @@ class TransactionClient:
         self._local_partitions = local_partitions
         self._controller = controller
         self._dispatcher = dispatcher
-        self._turns: dict[tuple[GroupId, int, int], _Turns] = {}
+        self._producer_locks: dict[tuple[GroupId, int, int], _CountedLock] = {}
         """The append locks by partition and producer, held while a transaction's first batch waits for its coordinator.
         """
 
@@ -328,7 +338,7 @@ class TransactionClient:
         While the first batch waits for the coordinator, later ones queue behind it in order.
         """
         producer = group, transaction.producer_id, transaction.producer_epoch
-        if producer not in self._turns:
+        if producer not in self._producer_locks:
             try:
                 return await self._local_partitions.append(group, append, timeout_ms)
             except (NotEnlisted, NotReady):  # or the previous transaction's marker has not arrived
@@ -361,7 +371,7 @@ class TransactionClient:
 
         The lock is released when the block ends, or earlier when the yielded function is called.
         """
-        turns = self._turns.setdefault(producer, _Turns())
+        turns = self._producer_locks.setdefault(producer, _CountedLock())
         turns.waiting += 1
         is_mine = False
 
@@ -375,7 +385,7 @@ class TransactionClient:
         def leave() -> None:
             turns.waiting -= 1
             if not turns.waiting:
-                del self._turns[producer]
+                del self._producer_locks[producer]
 
         try:
             await turns.lock.acquire()

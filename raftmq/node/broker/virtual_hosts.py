@@ -82,4 +82,4 @@ class VirtualHostMethods:
 
     def _may_use(self, caller: Caller, vhost: VirtualHost) -> bool:
         authorizer = self._dispatcher.authorizer
-        return authorizer is None or authorizer.permissions.may_use(caller, vhost)
+        return authorizer is None or authorizer.permissions.may_use_vhost(caller, vhost)

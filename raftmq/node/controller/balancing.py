@@ -18,7 +18,7 @@ from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable_replicas, plan_balance
 from raftmq.core.metadata.cluster_operations import MoveSlots
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
-from raftmq.core.metadata.host_grouping import on_same_host
+from raftmq.core.metadata.host_grouping import node_sharing_target_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.io_interfaces import Clock
@@ -40,41 +40,41 @@ class Balancer:
 
     def __init__(self, replicas: LocalReplicas, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
         self._replicas = replicas
-        self._measuring = measuring
+        self._load_meter = measuring
         self._clock = clock
         self._bytes_per_s = bytes_per_s
-        self._courses: dict[int, _BalanceRun] = {}
+        self._runs_by_operation: dict[int, _BalanceRun] = {}
 
     async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measurements]:
         """Measure the load on each node, and plan the replica moves that rebalance the cluster."""
-        measured = await self._measuring.survey(image)
+        measured = await self._load_meter.measure_all_nodes(image)
         in_sync = {group: self._replicas.in_sync(group) for group in image.groups}
         # With thousands of partitions this would block the event loop long enough to delay heartbeats.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def set_plan(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
         """Set or replace the plan of replica moves that a running cluster rebalance carries out."""
-        course = self._courses.get(operation)
+        course = self._runs_by_operation.get(operation)
         resumes = self._clock.tick() if course is None else course.resumes
-        self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
+        self._runs_by_operation[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
         """Discard the planned replica moves of the finished rebalance `operation`. Without `operation`, discard those
         of all rebalances, for example after this node has lost the controller leadership.
         """
         if operation is None:
-            self._courses.clear()
+            self._runs_by_operation.clear()
         else:
-            self._courses.pop(operation, None)
+            self._runs_by_operation.pop(operation, None)
 
     def moves_left(self, image: MetadataImage, operation: OperationRecord) -> int:
         """Return how many replica moves a cluster rebalance has left, as far as this node knows."""
-        course = self._courses.get(operation.id)
+        course = self._runs_by_operation.get(operation.id)
         return operation.moves if course is None else min(operation.moves, len(_pending_moves(image, course.plan)))
 
     def next_moves(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
         """Return the events that start as many moves as the concurrency limit and the snapshot rate limit allow."""
-        course = self._courses.get(operation.id)
+        course = self._runs_by_operation.get(operation.id)
         if course is None or self._clock.tick() < course.resumes:
             return []
         begun: dict[GroupId, Event] = {}
@@ -97,7 +97,7 @@ class Balancer:
 
     def note_moves_started(self, operation: OperationRecord, events: Sequence[Event]) -> None:
         """Record that replica moves have started, and delay the next ones long enough to stay within the rate limit."""
-        course = self._courses.get(operation.id)
+        course = self._runs_by_operation.get(operation.id)
         if course is not None:
             size = sum(course.size.get(event.group, 0) for event in events if isinstance(event, MoveBegun))
             course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
@@ -107,7 +107,7 @@ class Balancer:
 
         Return what the balance is waiting for, or "" if the cluster is balanced.
         """
-        course = self._courses.get(operation.id)
+        course = self._runs_by_operation.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
         if course is not None and wait_ms > 0 and _pending_moves(image, course.plan):
             return f"the next move waits {-(-wait_ms // 1000)} s because of limits.snapshot_bytes_per_s"
@@ -121,7 +121,7 @@ class Balancer:
         Only partitions whose replicas are all in sync are changed, because these replicas are known to exist. A replica
         that is created after any change of the assignment does not get the group's initial configuration.
         """
-        course = self._courses.get(operation.id)
+        course = self._runs_by_operation.get(operation.id)
         changes: list[Event] = []
         for group, replicas in () if course is None else course.plan.preferences.items():
             topic_and_partition = image.partition(group)
@@ -145,6 +145,8 @@ def _pending_moves(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]
         if topic_and_partition is None or to is None or to.id != move.target or to.fenced or to.leaving:
             continue
         replicas = topic_and_partition[1].replicas
-        if move.source in replicas and not on_same_host(image, replicas, move.source.node, move.target.node):
+        if move.source in replicas and not node_sharing_target_host(
+            image, replicas, move.source.node, move.target.node
+        ):
             due.append(move)
     return due

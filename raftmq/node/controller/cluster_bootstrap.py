@@ -39,14 +39,14 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.io_interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
+from raftmq.node.io_interfaces import PutNodeValue, StorageError, StorageRefused, StorageStalled, Store
 
 FORMATION_KEY = "formation"
 """The key under which the formation is stored in the ``node`` column family."""
 
 
 @frozen
-class Formation:
+class ClusterIdentity:
     """Identifies the cluster that this node belongs to."""
 
     cluster_id: str
@@ -63,10 +63,10 @@ class Formation:
         return self.identify_response(ReplicaId(NodeId(0), StoreId(0))).SerializeToString(deterministic=True)
 
     @classmethod
-    def decode(cls, row: bytes) -> Formation:
-        return cls.from_answer(peer_pb2.IdentifyResponse.FromString(row))
+    def decode(cls, row: bytes) -> ClusterIdentity:
+        return cls.from_identify_response(peer_pb2.IdentifyResponse.FromString(row))
 
-    def is_named(self, cluster_name: str) -> bool:
+    def has_cluster_name(self, cluster_name: str) -> bool:
         """Return whether the cluster was formed under `cluster_name`. The cluster id is a hash that includes the name,
         so this recomputes the id and compares it.
         """
@@ -95,7 +95,7 @@ class Formation:
         )
 
     @classmethod
-    def from_answer(cls, answer: peer_pb2.IdentifyResponse) -> Formation:
+    def from_identify_response(cls, answer: peer_pb2.IdentifyResponse) -> ClusterIdentity:
         voters = tuple(sorted(from_message(ReplicaId, voter) for voter in answer.initial_voters))
         return cls(answer.cluster_id, answer.seed_digest, voters, answer.restored_ms, answer.backup_ms)
 
@@ -129,7 +129,7 @@ def decide(
     me: ReplicaId,
     voters: tuple[NodeId, ...],
     answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None],
-) -> Formation | str:
+) -> ClusterIdentity | str:
     """Decide which cluster a node with an empty disk forms or joins, from the responses of its peers. Return that
     cluster, or the reason why the node must keep waiting.
 
@@ -141,7 +141,9 @@ def decide(
     """
     formed = [(node, answer) for node, answer in sorted(answers.items()) if answer is not None and answer.cluster_id]
     if formed:
-        return _adopt(name, me, [(node, answer, Formation.from_answer(answer)) for node, answer in formed])
+        return _adopt_existing_cluster(
+            name, me, [(node, answer, ClusterIdentity.from_identify_response(answer)) for node, answer in formed]
+        )
     if me.node not in voters:
         return "this node is not among the initial voters: waiting for them to form the cluster"
     pairs = [me]
@@ -160,10 +162,10 @@ def decide(
             return f"node {node} was started with another cluster.yml (cluster name, nodes or peer addresses)"
         pairs.append(from_message(ReplicaId, answer.me))
     members = tuple(sorted(pairs))
-    return Formation(cluster_id_of(name, seed_digest, members), seed_digest, members)
+    return ClusterIdentity(cluster_id_of(name, seed_digest, members), seed_digest, members)
 
 
-def is_reported(formation: Formation, answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None]) -> bool:
+def has_peer_in_cluster(formation: ClusterIdentity, answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None]) -> bool:
     """Return whether any peer already belongs to the cluster `formation`.
 
     If so, the cluster exists, and the peers need not be queried a second time.
@@ -171,13 +173,13 @@ def is_reported(formation: Formation, answers: Mapping[NodeId, peer_pb2.Identify
     return any(answer is not None and answer.cluster_id == formation.cluster_id for answer in answers.values())
 
 
-def _adopt(
-    name: str, me: ReplicaId, formations: list[tuple[NodeId, peer_pb2.IdentifyResponse, Formation]]
-) -> Formation | str:
+def _adopt_existing_cluster(
+    name: str, me: ReplicaId, formations: list[tuple[NodeId, peer_pb2.IdentifyResponse, ClusterIdentity]]
+) -> ClusterIdentity | str:
     for node, answer, formation in formations:
         if answer.me.node != node:
             return _wrong_node_message(node, answer)
-        if not formation.is_named(name):
+        if not formation.has_cluster_name(name):
             return f"node {node} belongs to a cluster that is not named {name!r}: check the addresses"
     for _, _, formation in formations:
         if me in formation.voters:
@@ -238,7 +240,7 @@ Identify = Callable[[str, int, peer_pb2.IdentifyRequest, float], Awaitable[peer_
 no response."""
 
 
-def known_formation(store: Store, name: str) -> Formation | None:
+def stored_cluster_identity(store: Store, name: str) -> ClusterIdentity | None:
     """Return the identity of the cluster that this disk belongs to, or None if the disk is empty. Raises StorageRefused
     if that cluster is not named `name`, and StorageError if the stored identity cannot be read.
     """
@@ -246,28 +248,28 @@ def known_formation(store: Store, name: str) -> Formation | None:
     if row is None:
         return None
     try:
-        formation = Formation.decode(row)
+        formation = ClusterIdentity.decode(row)
     except DecodeError as error:
         raise StorageError(f"the stored cluster identity cannot be read: {error}") from error
-    if not formation.is_named(name):
+    if not formation.has_cluster_name(name):
         raise StorageRefused(f"this data directory belongs to a cluster that is not named {name!r}")
     return formation
 
 
 async def join(
     config: NodeConfig, me: ReplicaId, store: Store, identify: Identify, waiting: Callable[[str], None]
-) -> Formation:
+) -> ClusterIdentity:
     """Wait until this node has formed or joined a cluster, and has durably stored the cluster's identity.
 
     ``waiting`` is called with the reason why the node has no cluster yet, whenever the reason changes.
     """
     last_reason = ""
-    before: Formation | None = None
+    before: ClusterIdentity | None = None
     while True:
-        answers = await _ask_all(config, me, identify)
+        answers = await _identify_configured_peers(config, me, identify)
         decided = decide(config.cluster.cluster, config.cluster.seed_digest, me, config.cluster.initial_voters, answers)
-        if isinstance(decided, Formation):
-            is_sure = decided == before or is_reported(decided, answers)
+        if isinstance(decided, ClusterIdentity):
+            is_sure = decided == before or has_peer_in_cluster(decided, answers)
             before = decided
             if not is_sure:
                 continue
@@ -282,28 +284,28 @@ async def join(
         await asyncio.sleep(PAUSE_S)
 
 
-def _write_identity(store: Store, formation: Formation) -> bool:
+def _write_identity(store: Store, formation: ClusterIdentity) -> bool:
     """Write the cluster's identity to disk. Return False, with nothing written, if the disk is stalled.
 
     This blocks the event loop, but only once in a disk's life, and before the loop has other work.
     """
     try:
-        store.write([PutNode(FORMATION_KEY, formation.encode())])
+        store.write([PutNodeValue(FORMATION_KEY, formation.encode())])
     except StorageStalled:
         return False
     store.sync()
     return True
 
 
-async def _ask_all(
+async def _identify_configured_peers(
     config: NodeConfig, me: ReplicaId, identify: Identify
 ) -> dict[NodeId, peer_pb2.IdentifyResponse | None]:
     request = identify_request(config.cluster.cluster, me, config.cluster.seed_digest)
     dialled = {node: config.dial(node) for node in config.peers}
-    return await ask_all({node: (at.host, at.port) for node, at in dialled.items()}, identify, request)
+    return await identify_peers({node: (at.host, at.port) for node, at in dialled.items()}, identify, request)
 
 
-async def ask_all(
+async def identify_peers(
     addresses: Mapping[Name, tuple[str, int]],
     identify: Identify,
     request: peer_pb2.IdentifyRequest,

@@ -14,7 +14,7 @@ import structlog
 from raftmq.common.ids import Tick
 from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import Event
-from raftmq.core.metadata.feature_gates import Hold
+from raftmq.core.metadata.feature_gates import UpgradeHold
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.node.controller.metadata_access import MetadataAccess
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
@@ -31,8 +31,8 @@ class Upgrade:
         self._now = Tick(0)
         self._supported_version = 0
         """The version that all nodes support, if it is newer than the cluster version. They have done so since
-        `_since`."""
-        self._since = Tick(0)
+        `_supported_since`."""
+        self._supported_since = Tick(0)
 
     def track_versions(self, now: Tick) -> None:
         """Track how long all nodes have supported a newer cluster version, which is raised only after a waiting period
@@ -44,11 +44,11 @@ class Upgrade:
         rising = feature_gates.common_version(self._controller.image, self._controller.members())
         if rising != self._supported_version:
             self._supported_version = rising
-            self._since = now
+            self._supported_since = now
             if (hold := self.hold_reason()) is not None:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
 
-    def hold_reason(self) -> Hold | None:
+    def hold_reason(self) -> UpgradeHold | None:
         """Return why the cluster version is being held back although all nodes support a newer one, or None if this
         node knows no reason.
         """
@@ -56,7 +56,7 @@ class Upgrade:
         beats = self._heartbeats
         windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
         windows[self._controller.node_id] = beats.downgrade_window_ms
-        return feature_gates.upgrade_hold(image, self._controller.members(), windows, self._now - self._since)
+        return feature_gates.upgrade_hold(image, self._controller.members(), windows, self._now - self._supported_since)
 
     async def raise_when_due(self, timeout_ms: int) -> None:
         """Raise the cluster version once the downgrade window has passed.

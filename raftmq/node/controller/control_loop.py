@@ -14,18 +14,18 @@ from contextlib import suppress
 import structlog
 
 from raftmq.common import rpc_methods
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.gathering import gather_results
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.events import NodeRegistered
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.placement import Transfer, plan_transfers, plan_voters
+from raftmq.core.metadata.placement import LeadershipTransfer, plan_transfers, plan_voters
 from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.node.controller.controller import Controller
-from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
+from raftmq.node.io_interfaces import Clock, DiskSpaceLevel, Forward
 from raftmq.node.replica import membership
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.manager import ReplicaManager
@@ -69,20 +69,20 @@ class ControlLoop:
         self._controller = controller
         self._is_saturated = is_saturated
         self._replicas = replicas
-        self._me = me
+        self._own_registration = me
         self._forward = forward
         self._session_timeout_ms = session_timeout_ms
         self._clock = clock
         self._term: Term | None = None
-        self._sessions: Sessions | None = None
-        self._resting: dict[GroupId, int] = {}
-        self._is_returning = False
-        self._balanced: tuple[object, int] = None, 0
+        self._sessions: NodeSessions | None = None
+        self._transfer_cooldowns: dict[GroupId, int] = {}
+        self._has_more_transfers = False
+        self._last_balanced_state: tuple[object, int] = None, 0
         """The topics and the value of ``leader_change_count`` when every partition last had its preferred leader."""
-        self._yielded: dict[GroupId, int] = {}
-        self._returned: dict[tuple[GroupId, BootCount], int] = {}
-        self._complained: str | None = None
-        self._registered_in: MetadataImage | None = None
+        self._bad_disk_cooldowns: dict[GroupId, int] = {}
+        self._return_cooldowns: dict[tuple[GroupId, BootCount], int] = {}
+        self._last_logged_reason: str | None = None
+        self._image_with_registration: MetadataImage | None = None
         """The last image that was found to contain this node's current registration."""
         self.rejection = ""
         """Why the controller rejects this node's registration. The node stays outside until an operator acts."""
@@ -93,25 +93,25 @@ class ControlLoop:
     async def run(self) -> None:
         rounds = 0
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             rounds += 1
             try:
-                self._leave_bad_disks()
+                self._shed_leaders_on_bad_disk()
                 if self._is_saturated():
                     self._return_leaderships()
                 self._controller.upgrade.track_versions(self._clock.tick())
-                await self._register()
+                await self._register_node()
                 if self._is_controller_leader():
                     self.metadata_group.reconcile_membership(self._controller.image)
                     self._controller.truncation.propose_if_due(self._clock.tick())
                     await self._controller.upgrade.raise_when_due(CALL_TIMEOUT_MS)
-                    await self._controller.require_seals(self._clock.wall_ms(), CALL_TIMEOUT_MS)
-                    await self._watch_sessions()
-                    if rounds % (RETURN_EVERY if self._is_returning else BALANCE_EVERY) == 0:
-                        await self._balance()
-                if self._registered_in is not None:
+                    await self._controller.require_signed_headers(self._clock.wall_ms(), CALL_TIMEOUT_MS)
+                    await self._update_node_fencing()
+                    if rounds % (RETURN_EVERY if self._has_more_transfers else BALANCE_EVERY) == 0:
+                        await self._balance_leaders()
+                if self._image_with_registration is not None:
                     await self._controller.producer_ids.prefetch_block(CALL_TIMEOUT_MS)
-                self._complained = None
+                self._last_logged_reason = None
             except RaftmqError as error:
                 self._log_once(error)
 
@@ -126,33 +126,37 @@ class ControlLoop:
         group = self._replicas.group(CONTROLLER_GROUP)
         has_entries = group is not None and group.node.last_index > 0  # they are applied only once there is a leader
         is_halted = group is not None and group.status.is_halted  # its log could not be opened
-        if has_entries or is_halted or self._controller.image.nodes or self._me.parent:
+        if has_entries or is_halted or self._controller.image.nodes or self._own_registration.parent:
             return ""
         return (
-            f"if this node is new to the cluster, admit it: raftmq cluster add-node {self._me.id.node} "
-            f"--peer {self._me.peer_host}:{self._me.peer_port}. If it is a member whose data directory was emptied, "
-            f"rebuild it: raftmq cluster repair-node {self._me.id.node}"
+            f"if this node is new to the cluster, admit it: raftmq cluster add-node {self._own_registration.id.node} "
+            f"--peer {self._own_registration.peer_host}:{self._own_registration.peer_port}. If it is a member whose "
+            f"data directory was emptied, rebuild it: raftmq cluster repair-node {self._own_registration.id.node}"
         )
 
     def _log_once(self, error: RaftmqError) -> None:
         """Log an error only once per reason, because the next maintenance round will probably fail in the same way."""
-        if error.reason != self._complained:
-            self._complained = error.reason
+        if error.reason != self._last_logged_reason:
+            self._last_logged_reason = error.reason
             _log.info("cluster upkeep waits", reason=error.reason, detail=error.message)
 
-    async def _register(self) -> None:
+    async def _register_node(self) -> None:
         image = self._controller.image
-        if image is self._registered_in:
+        if image is self._image_with_registration:
             return
-        node_record = image.nodes.get(self._me.id.node)
-        if node_record is not None and node_record.id == self._me.id and image.replay(self._me).nodes == image.nodes:
-            self._registered_in = image
+        node_record = image.nodes.get(self._own_registration.id.node)
+        if (
+            node_record is not None
+            and node_record.id == self._own_registration.id
+            and image.replay(self._own_registration).nodes == image.nodes
+        ):
+            self._image_with_registration = image
             self.rejection = ""
             return
         if self._controller.is_removed:
             raise NotReady("this node was removed from the cluster: stop it")
         try:
-            await self._controller.register(self._me, CALL_TIMEOUT_MS)
+            await self._controller.register(self._own_registration, CALL_TIMEOUT_MS)
             self.rejection = ""
         except (PreconditionFailed, InvalidArgument) as error:
             self.rejection = error.message
@@ -162,11 +166,11 @@ class ControlLoop:
                 raise
             raise NotReady(f"no controller leader is reachable; {advice}") from None
 
-    def _leave_bad_disks(self) -> None:
+    def _shed_leaders_on_bad_disk(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""
         now = self._clock.tick()
         replicas = self._replicas
-        is_short = replicas.heartbeats.disk is not DiskLevel.AMPLE
+        is_short = replicas.heartbeats.disk is not DiskSpaceLevel.AMPLE
         bad = (
             replicas.led_replicas
             if is_short
@@ -174,10 +178,12 @@ class ControlLoop:
         )
         if not bad:
             return
-        self._yielded = {group: until for group, until in self._yielded.items() if until > now}
-        candidates = sorted(group for group in bad if group != CONTROLLER_GROUP and group not in self._yielded)
+        self._bad_disk_cooldowns = {group: until for group, until in self._bad_disk_cooldowns.items() if until > now}
+        candidates = sorted(
+            group for group in bad if group != CONTROLLER_GROUP and group not in self._bad_disk_cooldowns
+        )
         for group in candidates[:TRANSFERS_AT_ONCE]:
-            self._yielded[group] = now + REST_AFTER_YIELD_MS
+            self._bad_disk_cooldowns[group] = now + REST_AFTER_YIELD_MS
             disk = "low" if is_short else "slow"
             try:
                 target = self._replicas.transfer(group, None)
@@ -196,21 +202,25 @@ class ControlLoop:
         me = self._controller.node_id
         replicas = self._replicas
         now = self._clock.tick()
-        self._returned = {key: until for key, until in self._returned.items() if until > now}
+        self._return_cooldowns = {key: until for key, until in self._return_cooldowns.items() if until > now}
         boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
         preferred = {
             group: topic_and_partition[1].replicas[0].node
             for group in replicas.led_replicas
             if (topic_and_partition := image.partition(group))
         }
-        due = [group for group, to in preferred.items() if to != me and (group, boots.get(to)) not in self._returned]
-        if not due or replicas.elections.has_waiting:
+        due = [
+            group
+            for group, to in preferred.items()
+            if to != me and (group, boots.get(to)) not in self._return_cooldowns
+        ]
+        if not due or replicas.elections.has_delayed_elections:
             return
         in_sync = {group: self._replicas.in_sync(group) for group in due}
         for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, None, limit=TRANSFERS_AT_ONCE):
             with suppress(RaftmqError):  # the replica has just fallen behind
                 self._replicas.transfer(transfer.group, transfer.target)
-                self._returned[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
+                self._return_cooldowns[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
                 _log.info("moving leadership off a saturated node", group=transfer.group, to=transfer.target)
 
     def _is_lagging(self, replica: Replica, now: Tick) -> bool:
@@ -226,7 +236,7 @@ class ControlLoop:
             return False
         if group.node.term != self._term:
             self._term = group.node.term
-            self._sessions = Sessions(self._clock.tick(), self._session_timeout_ms, self._silence_ms)
+            self._sessions = NodeSessions(self._clock.tick(), self._session_timeout_ms, self._silence_ms)
         return True
 
     def _silence_ms(self, member: ReplicaId) -> int:
@@ -239,28 +249,28 @@ class ControlLoop:
         strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
         return self._session_timeout_ms if strange else replicas.silence_ms(member.node)
 
-    async def _watch_sessions(self) -> None:
+    async def _update_node_fencing(self) -> None:
         assert self._sessions is not None
         fence, unfence = self._sessions.observe(self._controller.image, self._clock.tick())
         if fence or unfence:
             _log.info("sessions changed", fenced=fence, unfenced=unfence)
-            await self._controller.fence(fence, unfence, CALL_TIMEOUT_MS)
+            await self._controller.update_node_fencing(fence, unfence, CALL_TIMEOUT_MS)
 
-    async def _balance(self) -> None:
+    async def _balance_leaders(self) -> None:
         """Move some leaderships back to their preferred replicas, unless partitions are waiting to elect a leader."""
         assert self._sessions is not None
-        self._is_returning = False
-        if self._replicas.elections.has_waiting:
+        self._has_more_transfers = False
+        if self._replicas.elections.has_delayed_elections:
             return
         now = self._clock.tick()
-        self._resting = {group: until for group, until in self._resting.items() if until > now}
+        self._transfer_cooldowns = {group: until for group, until in self._transfer_cooldowns.items() if until > now}
         image = self._controller.image
         news = self._replicas.leader_change_count
-        if self._balanced[0] is image.topics and self._balanced[1] == news:
+        if self._last_balanced_state[0] is image.topics and self._last_balanced_state[1] == news:
             return
         leaders = self._controller.leaders()
         if all(leaders.get(partition.group) == partition.replicas[0].node for _, partition in image.partitions()):
-            self._balanced = image.topics, news
+            self._last_balanced_state = image.topics, news
             return
         planned = plan_transfers(
             image,
@@ -268,16 +278,16 @@ class ControlLoop:
             {group: self._replicas.in_sync(group) for group in leaders},
             {node: self._sessions.age_ms(node, now) for node in image.nodes},
             limit=RETURNED_AT_ONCE,
-            resting=self._resting,
+            resting=self._transfer_cooldowns,
         )
-        self._is_returning = len(planned) == RETURNED_AT_ONCE
-        self._resting.update((transfer.group, now + REST_AFTER_TRANSFER_MS) for transfer in planned)
+        self._has_more_transfers = len(planned) == RETURNED_AT_ONCE
+        self._transfer_cooldowns.update((transfer.group, now + REST_AFTER_TRANSFER_MS) for transfer in planned)
         # The requests go out together: on busy nodes, a round trip for each would hold up this loop for long.
-        for outcome in await gather_results(map(self._transfer, planned)):
+        for outcome in await gather_results(map(self._transfer_leadership, planned)):
             if outcome is not None:
                 raise outcome
 
-    async def _transfer(self, transfer: Transfer) -> None:
+    async def _transfer_leadership(self, transfer: LeadershipTransfer) -> None:
         topic_and_partition = self._controller.image.partition(transfer.group)
         if topic_and_partition is None:
             return
@@ -365,7 +375,7 @@ class MetadataGroup:
             self.waits = error.message
 
 
-class Sessions:
+class NodeSessions:
     """Tracks the liveness of all nodes from their heartbeats, during one term of the controller leader.
 
     `silence` returns the milliseconds since a node was last heard with the disk that it registered.
@@ -374,9 +384,9 @@ class Sessions:
     def __init__(self, now: Tick, timeout: int, silence: Callable[[ReplicaId], int]) -> None:
         self._began = now
         self._timeout = timeout
-        self._silence = silence
-        self._since: dict[NodeId, tuple[BootCount, Tick]] = {}
-        self._registered: dict[tuple[ReplicaId, BootCount], Tick] = {}
+        self._silence_ms_of = silence
+        self._alive_since: dict[NodeId, tuple[BootCount, Tick]] = {}
+        self._registration_seen_at: dict[tuple[ReplicaId, BootCount], Tick] = {}
         """When this leader first saw the registration of each process."""
 
     def observe(self, image: MetadataImage, now: Tick) -> tuple[list[NodeId], list[NodeId]]:
@@ -388,19 +398,21 @@ class Sessions:
         """
         fence: list[NodeId] = []
         unfence: list[NodeId] = []
-        first = now if self._registered else self._began
+        first = now if self._registration_seen_at else self._began
         registrations = [(node.id, node.boot_count) for node in image.nodes.values()]
-        self._registered = {registration: self._registered.get(registration, first) for registration in registrations}
+        self._registration_seen_at = {
+            registration: self._registration_seen_at.get(registration, first) for registration in registrations
+        }
         for node_id, node in sorted(image.nodes.items()):
-            alive = self._silence(node.id) < self._timeout
+            alive = self._silence_ms_of(node.id) < self._timeout
             if alive:
-                if self._since.get(node_id, (None,))[0] != node.boot_count:
-                    self._since[node_id] = (node.boot_count, now)
+                if self._alive_since.get(node_id, (None,))[0] != node.boot_count:
+                    self._alive_since[node_id] = (node.boot_count, now)
                 if node.fenced:
                     unfence.append(node_id)
             else:
-                self._since.pop(node_id, None)
-                if not node.fenced and now - self._registered[node.id, node.boot_count] >= self._timeout:
+                self._alive_since.pop(node_id, None)
+                if not node.fenced and now - self._registration_seen_at[node.id, node.boot_count] >= self._timeout:
                     fence.append(node_id)
         return fence, unfence
 
@@ -408,5 +420,5 @@ class Sessions:
         """Return for how many milliseconds the node's current process has been continuously reachable, or 0 if it is
         not.
         """
-        since = self._since.get(node_id)
+        since = self._alive_since.get(node_id)
         return 0 if since is None else now - since[1]

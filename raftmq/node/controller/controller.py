@@ -28,9 +28,9 @@ from raftmq.config.models import DEFAULT_REPLICAS
 from raftmq.core.metadata import cross_protocol_queues, events, feature_gates, nodes, policy_reconciliation, topics
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
-from raftmq.core.metadata.mirror_demotion import replace_topic
+from raftmq.core.metadata.mirror_demotion import replace_with_empty_mirror
 from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
-from raftmq.core.metadata.users import SECRET_BYTES, require_seals, set_secret
+from raftmq.core.metadata.users import SECRET_BYTES, require_header_signatures, set_cluster_secret
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
     DeadlineExceeded,
@@ -45,9 +45,9 @@ from raftmq.errors import (
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.controller.cluster_version import Upgrade
 from raftmq.node.controller.metadata_log_truncation import MetadataTruncation
-from raftmq.node.controller.partition_admission import Capacity
+from raftmq.node.controller.partition_admission import PartitionCapacity
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
-from raftmq.node.controller.proposal_batching import Decide, Decisions, no_quorum_error
+from raftmq.node.controller.proposal_batching import Decide, MetadataChangeQueue, no_quorum_error
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.controller.share_groups import SET_SHARE_GROUP, handle_set_share_group
@@ -78,7 +78,7 @@ ELECTION_ROUNDS = 3
 """The number of election timeouts after which a partition without a leader counts as unavailable."""
 
 
-class _Version(int):
+class _MetadataVersion(int):
     """A metadata version, which is sent as eight big-endian bytes."""
 
     def SerializeToString(self) -> bytes:
@@ -89,7 +89,7 @@ class _Version(int):
         return cls.from_bytes(data, "big")
 
 
-IMAGE_VERSION = PeerMethod("raftmq.controller/ImageVersion", Empty, _Version)
+IMAGE_VERSION = PeerMethod("raftmq.controller/ImageVersion", Empty, _MetadataVersion)
 
 
 class Controller:
@@ -114,7 +114,7 @@ class Controller:
         self._replica_of = replicas.group
         self._forward = forward
         self._started_ms = replicas.local_wall_ms()
-        self._configured_policy = TopicPolicy(
+        self._configured_topic_policy = TopicPolicy(
             partitions=config.defaults.partitions,
             replication_factor=config.replication_factor,
             min_in_sync_replicas=config.defaults.min_in_sync_replicas or 0,
@@ -125,14 +125,16 @@ class Controller:
         )
         self._replay = ReplayProgress(replicas)
         self._is_reported_removed = False
-        self._kept_image: MetadataImage | None = None
-        self._capacity = Capacity(replicas.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms)
+        self._image_during_rebuild: MetadataImage | None = None
+        self._partition_capacity = PartitionCapacity(
+            replicas.loop_delay_ms_of, self._has_leader_or_is_deleted, self.change, config.timeouts.election_timeout_ms
+        )
         self.queue_groups = QueueGroups(self)
         self.producer_ids = ProducerIds(self)
         self.upgrade = Upgrade(self, replicas.heartbeats)
         self.truncation = MetadataTruncation(replicas, maintenance)
         self.internal_partitions = INTERNAL_PARTITIONS
-        self._decisions = Decisions(replicas, self._dry_run_events)
+        self._decisions = MetadataChangeQueue(replicas, self._dry_run_events)
         self._changed = asyncio.Event()
         self.peer_methods = PeerMethods.merge(
             REGISTER_NODE.handled_by(self._handle_register_node),
@@ -156,19 +158,19 @@ class Controller:
         replica = self._replica_of(CONTROLLER_GROUP)
         if replica is None:
             return _EMPTY
-        if self._kept_image is None:
+        if self._image_during_rebuild is None:
             return replica.machine.image  # type: ignore[attr-defined, no-any-return]  # it is a MetadataMachine
         image: MetadataImage = replica.machine.image  # type: ignore[attr-defined]
         is_rebuilding = replica.row.suspect or replica.machine.applied_index < replica.node.commit_index
-        if is_rebuilding and image.version < self._kept_image.version:
-            return self._kept_image
-        self._kept_image = None
+        if is_rebuilding and image.version < self._image_during_rebuild.version:
+            return self._image_during_rebuild
+        self._image_during_rebuild = None
         return image
 
-    def keep_image(self) -> None:
+    def keep_image_during_rebuild(self) -> None:
         """Go on serving the present metadata while its damaged replica is rebuilt. Replaying the log from its start
         would bring back deleted users, topics and permissions for a moment."""
-        self._kept_image = self.image
+        self._image_during_rebuild = self.image
 
     def is_current(self) -> bool:
         """Return whether this node's copy of the metadata is up to date, as far as this node can tell.
@@ -187,11 +189,11 @@ class Controller:
         """Record what the other nodes say. A removed node may never receive the commit of its removal."""
         self._is_reported_removed = is_removed
 
-    def has_read(self) -> bool:
+    def has_replayed_log(self) -> bool:
         """Return whether the local metadata has everything that this node knew to be committed when the process
         started.
         """
-        return self._replay.has_read()
+        return self._replay.has_replayed_log()
 
     def was_current(self) -> bool:
         """Return whether the local metadata has been up to date at least once since this process started.
@@ -241,7 +243,7 @@ class Controller:
         Raises NotLeader, DeadlineExceeded (NOT_APPLIED if the decision was not proposed yet, else UNKNOWN),
         ClusterTooOld and NotReady if some nodes do not understand the events, and the errors of `decide` itself.
         """
-        return await self._decisions.make(decide, timeout_ms)
+        return await self._decisions.commit(decide, timeout_ms)
 
     def _require_leader(self) -> Replica:
         group = self._replicas.group(CONTROLLER_GROUP)
@@ -257,9 +259,9 @@ class Controller:
         return max(self._config.replication_factor, DEFAULT_REPLICAS)
 
     @property
-    def _policy(self) -> TopicPolicy:
+    def _topic_policy(self) -> TopicPolicy:
         """The defaults for topics. Nodes that were added count, even if this node's cluster.yml does not list them."""
-        policy = self._configured_policy
+        policy = self._configured_topic_policy
         possible = min(self._config.defaults.replication_factor or DEFAULT_REPLICAS, self.image.hosts)
         return replace(policy, replication_factor=possible) if possible > policy.replication_factor else policy
 
@@ -274,20 +276,22 @@ class Controller:
         self._require_leader()
         if spec.settings.tiered and spec.name not in self.image.topics:
             await self._expect_object_store()
-        self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
+        self._expect_enough_nodes(spec.replication_factor or self._topic_policy.replication_factor)
 
         def create(image: MetadataImage) -> Sequence[Event]:
-            created = topics.create_topic(image, spec, self._policy, self._unreachable(image))
+            created = topics.create_topic(image, spec, self._topic_policy, self._unreachable_nodes(image))
             return cross_protocol_queues.resume_redrive_policies(image, created, spec.name)
 
-        partitions = spec.partitions or self._policy.partitions
-        return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
+        partitions = spec.partitions or self._topic_policy.partitions
+        return await self._commit_topic_change(spec.name, create, partitions, timeout_ms, validate_only)
 
     async def replace_topic(self, topic_id: int, source: str, epoch: int, partitions: int, timeout_ms: int) -> None:
-        """Replace a demoted topic with an empty mirror: see ``mirror_demotion.replace_topic``."""
+        """Replace a demoted topic with an empty mirror: see ``mirror_demotion.replace_with_empty_mirror``."""
 
         def recreate(image: MetadataImage) -> Sequence[Event]:
-            return replace_topic(image, topic_id, source, epoch, partitions, self._policy, self._unreachable(image))
+            return replace_with_empty_mirror(
+                image, topic_id, source, epoch, partitions, self._topic_policy, self._unreachable_nodes(image)
+            )
 
         await self.decide(recreate, timeout_ms)
 
@@ -305,7 +309,7 @@ class Controller:
 
         def alter(image: MetadataImage) -> Sequence[Event]:
             return topics.alter_topic(
-                image, request, self._policy, self._replicas.local_wall_ms(), self._unreachable(image)
+                image, request, self._topic_policy, self._replicas.local_wall_ms(), self._unreachable_nodes(image)
             )
 
         more = (
@@ -313,7 +317,7 @@ class Controller:
             if request.partitions is None or existing_topic is None
             else request.partitions - len(existing_topic.partitions)
         )
-        return await self._set_topic(request.name, alter, more, timeout_ms, validate_only)
+        return await self._commit_topic_change(request.name, alter, more, timeout_ms, validate_only)
 
     async def _expect_object_store(self) -> None:
         """Raise PreconditionFailed unless the cluster has an object store that it can write and read.
@@ -327,7 +331,7 @@ class Controller:
         except ObjectStoreError as error:
             raise (NotReady if error.retriable else PreconditionFailed)(str(error), field="tiered") from error
 
-    async def _set_topic(
+    async def _commit_topic_change(
         self, name: str, decide: Decide, more: int, timeout_ms: int, validate_only: bool
     ) -> TopicRecord:
         """Commit the metadata change that creates or alters a topic, and wait until its new partitions have leaders.
@@ -338,11 +342,11 @@ class Controller:
         deadline = loop.time() + ANSWERED_BY * timeout_ms / 1000
 
         def decide_within_capacity(image: MetadataImage) -> Sequence[Event]:
-            return self._capacity.expect(decide(image), image.loads)
+            return self._partition_capacity.expect(decide(image), image.loads)
 
         if validate_only:
             return self.preview(decide_within_capacity).topics[name]
-        await self._capacity.wait_for_turn(more, deadline)
+        await self._partition_capacity.wait_for_turn(more, deadline)
         decided = await self.decide(decide_within_capacity, max(1, int((deadline - loop.time()) * 1000)))
         topic = self.image.topics.get(name)
         if topic is None:
@@ -355,7 +359,7 @@ class Controller:
                 await self._wait_for_leaders(name, event.partitions, deadline)
         return topic
 
-    def _unreachable(self, image: MetadataImage) -> list[NodeId]:
+    def _unreachable_nodes(self, image: MetadataImage) -> list[NodeId]:
         """Return the nodes that seem to be down, which includes those that the metadata does not mark as down (fenced)
         yet.
         """
@@ -371,9 +375,9 @@ class Controller:
         """Wait until every partition has a leader, or for as long as an election should take."""
         with suppress(TimeoutError):
             async with asyncio.timeout(ELECTION_ROUNDS * self._config.timeouts.election_timeout_ms / 1000):
-                await self._capacity.wait_for_leaders(list(self.image.groups))
+                await self._partition_capacity.wait_for_leaders(list(self.image.groups))
 
-    def _expect_nodes(self, wanted: int) -> None:
+    def _expect_enough_nodes(self, wanted: int) -> None:
         """Raise NotReady if there are too few nodes for a topic's replicas only because some have not
         registered yet.
 
@@ -418,7 +422,7 @@ class Controller:
         """Return the cluster version, and what keeps it from being raised, as far as this node knows."""
         return feature_gates.version_status(self.image, self.members())
 
-    def _is_led(self, group: GroupId) -> bool:
+    def _has_leader_or_is_deleted(self, group: GroupId) -> bool:
         """Return whether a partition no longer needs waiting for: it has a leader that has announced its in-sync
         replicas, or it was deleted.
         """
@@ -427,12 +431,12 @@ class Controller:
     async def _wait_for_leaders(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
         """Wait until each of the partitions `new`, which were just created, has a leader."""
         groups = {partition.partition: partition.group for partition in new}
-        self._capacity.note_created(list(groups.values()))
+        self._partition_capacity.note_created(list(groups.values()))
         try:
             async with asyncio.timeout_at(deadline):
-                await self._capacity.wait_for_leaders(list(groups.values()))
+                await self._partition_capacity.wait_for_leaders(list(groups.values()))
         except TimeoutError:
-            missing = [number for number, group in groups.items() if not self._is_led(group)]
+            missing = [number for number, group in groups.items() if not self._has_leader_or_is_deleted(group)]
             which = ", ".join(map(str, missing[:10])) + (f" and {len(missing) - 10} more" if missing[10:] else "")
             raise DeadlineExceeded(
                 f"topic {topic} has its new partitions, but these have no leader yet: {which}", outcome=Outcome.APPLIED
@@ -448,20 +452,20 @@ class Controller:
         await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
         return Empty()
 
-    async def _handle_image_version(self, _request: Empty, _timeout_ms: int) -> _Version:
+    async def _handle_image_version(self, _request: Empty, _timeout_ms: int) -> _MetadataVersion:
         self._require_leader()
-        return _Version(self.image.version)
+        return _MetadataVersion(self.image.version)
 
     async def _handle_ensure_secret(self, _request: Empty, timeout_ms: int) -> Empty:
         secret = secrets.token_bytes(SECRET_BYTES)
-        await self.decide(lambda image: set_secret(image, secret), timeout_ms)
+        await self.decide(lambda image: set_cluster_secret(image, secret), timeout_ms)
         return Empty()
 
     async def _handle_internal_topic(self, kind: TopicKind, _request: Empty, timeout_ms: int) -> Empty:
         self._require_leader()
-        replicas = self._policy.replication_factor
+        replicas = self._topic_policy.replication_factor
         partitions = self.internal_partitions
-        self._expect_nodes(replicas)
+        self._expect_enough_nodes(replicas)
         await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
         return Empty()
 
@@ -503,7 +507,7 @@ class Controller:
                 return True
         return False
 
-    async def require_seals(self, now_ms: int, timeout_ms: int) -> None:
+    async def require_signed_headers(self, now_ms: int, timeout_ms: int) -> None:
         """Make signed record headers (seals) mandatory in a cluster with TLS, once all nodes support them.
 
         Only the controller leader may call this.
@@ -517,7 +521,7 @@ class Controller:
             and not image.users.seals_since_ms
         ):
             secret = secrets.token_bytes(SECRET_BYTES)
-            await self.decide(lambda image: require_seals(image, secret, now_ms), timeout_ms)
+            await self.decide(lambda image: require_header_signatures(image, secret, now_ms), timeout_ms)
 
     async def ensure_secret(self, timeout_ms: int) -> None:
         """Create the cluster-wide secret key if there is none, and wait until this node knows it. Raises NoLeader,
@@ -552,7 +556,7 @@ class Controller:
 
     # -- liveness ----------------------------------------------------------------------------------------------------
 
-    async def fence(self, fence: list[NodeId], unfence: list[NodeId], timeout_ms: int) -> None:
+    async def update_node_fencing(self, fence: list[NodeId], unfence: list[NodeId], timeout_ms: int) -> None:
         """Record in the metadata which nodes are down because their heartbeats have stopped (`fence`), and which are up
         again (`unfence`).
         """

@@ -54,8 +54,8 @@ from raftmq.config import NodeConfig
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.background_tasks import BackgroundTasks
-from raftmq.node.controller.cluster_bootstrap import PAUSE_S, Formation, Identify, ask_all
-from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
+from raftmq.node.controller.cluster_bootstrap import PAUSE_S, ClusterIdentity, Identify, identify_peers
+from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNodeValue, StorageError, Store
 from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.local_replicas import complete_future
 
@@ -83,7 +83,7 @@ class HistoryLost(Exception):
     """
 
 
-Write = Callable[[PutNode, Callable[[], None]], None]
+Write = Callable[[PutNodeValue, Callable[[], None]], None]
 """A function that writes a row of the ``node`` family, and runs the callback once the row is durable."""
 
 
@@ -100,7 +100,7 @@ class Epoch:
 
 
 @frozen
-class ShownEpochs:
+class SentEpochs:
     """The rollback-detection markers (epochs) that this disk has sent to peers: the last confirmed one and a pending
     one.
 
@@ -110,14 +110,14 @@ class ShownEpochs:
     confirmed: Epoch | None = None
     pending: Epoch | None = None
 
-    def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> ShownEpochs:
+    def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> SentEpochs:
         """Return this state with a pending rollback-detection marker (epoch) to send to a peer, creating a new marker
         if none is pending.
         """
         if self.pending is not None:
             return self
         number = self.confirmed.number + 1 if self.confirmed is not None else 1
-        return ShownEpochs(self.confirmed, Epoch(number, int.from_bytes(entropy(8)), boot))
+        return SentEpochs(self.confirmed, Epoch(number, int.from_bytes(entropy(8)), boot))
 
 
 @frozen
@@ -126,7 +126,7 @@ class EpochsRow:
     latest marker received from each peer.
     """
 
-    shown: dict[StoreId, ShownEpochs]
+    shown: dict[StoreId, SentEpochs]
     witnessed: dict[StoreId, Epoch]
 
     def encode(self) -> bytes:
@@ -151,7 +151,7 @@ class EpochsRow:
         except DecodeError as error:
             raise StorageError(f"the epochs stored for disk rollback detection cannot be read: {error}") from error
         return cls(
-            {StoreId(row.witness_store): from_message(ShownEpochs, row) for row in message.shown},
+            {StoreId(row.witness_store): from_message(SentEpochs, row) for row in message.shown},
             {StoreId(row.store): from_message(Epoch, row.epoch) for row in message.witnessed},
         )
 
@@ -173,11 +173,11 @@ class DiskEpochs:
     ) -> None:
         """Load the stored rollback-detection markers (epochs). Raises StorageError."""
         self._me = me
-        self._boot = store.identity.boot_count
-        self._row = EpochsRow.decode(store.node_value(EPOCHS_KEY))
+        self._boot_count = store.identity.boot_count
+        self._stored_epochs = EpochsRow.decode(store.node_value(EPOCHS_KEY))
         self._write = write
         self._forward = forward
-        self._deliver = deliver
+        self._deliver_frame = deliver
         self._entropy = entropy
         self._witnesses: dict[StoreId, PeerInfo] = {}
         """Nodes that have witnessed an epoch of this start, or whose version is too old to witness any."""
@@ -197,7 +197,7 @@ class DiskEpochs:
         """Return the newest rollback-detection marker (epoch) that this node has stored for a peer's `disk`, or
         None.
         """
-        return self._row.witnessed.get(disk)
+        return self._stored_epochs.witnessed.get(disk)
 
     async def run(self) -> None:
         """Send peers a new rollback-detection marker (epoch) every ten minutes, until cancelled. Raises HistoryLost if
@@ -208,7 +208,7 @@ class DiskEpochs:
             if self._failure.done():
                 self._failure.result()
             for peer in list(self._witnesses.values()):
-                self._tasks.spawn(self._renew(peer))
+                self._tasks.spawn(self._renew_epoch(peer))
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         """Deliver a Raft message from a peer, but only after that peer has confirmed that this node's disk was not
@@ -221,7 +221,7 @@ class DiskEpochs:
         if self.is_lost:
             return
         if peer.store in self._witnesses:
-            self._deliver(peer, frame)
+            self._deliver_frame(peer, frame)
             return
         held = self._buffered_frames.get(peer.store)
         if held is None:
@@ -237,23 +237,23 @@ class DiskEpochs:
 
     async def _introduce_to_peer(self, peer: PeerInfo) -> None:
         while True:
-            if await self._is_witness(peer):
+            if await self._ask_to_witness(peer):
                 break
             await asyncio.sleep(RETRY_S)
         if self.is_lost:
             return
         self._witnesses[peer.store] = peer
         for frame in self._buffered_frames.pop(peer.store):
-            self._deliver(peer, frame)
+            self._deliver_frame(peer, frame)
 
-    async def _is_witness(self, peer: PeerInfo) -> bool:
+    async def _ask_to_witness(self, peer: PeerInfo) -> bool:
         """Ask `peer` to store a rollback-detection marker (epoch) that this process created. Return False if the peer
         has not answered.
         """
         try:
-            await self._show(peer)
-            if self._boot_shown_to(peer) != self._boot:
-                await self._show(peer)  # the epoch pending from an earlier start is confirmed now
+            await self._send_epoch(peer)
+            if self._boot_count_confirmed_by(peer) != self._boot_count:
+                await self._send_epoch(peer)  # the epoch pending from an earlier start is confirmed now
         except Unimplemented:
             _log.info("a node of an older version remembers nothing of this disk", peer=peer.node)
         except RaftmqError as error:
@@ -261,19 +261,19 @@ class DiskEpochs:
             return False
         return True
 
-    async def _renew(self, peer: PeerInfo) -> None:
+    async def _renew_epoch(self, peer: PeerInfo) -> None:
         try:
-            await self._show(peer)
+            await self._send_epoch(peer)
         except RaftmqError as error:
             _log.debug("epoch is not renewed", peer=peer.node, reason=error.reason)
 
-    async def _show(self, peer: PeerInfo) -> None:
+    async def _send_epoch(self, peer: PeerInfo) -> None:
         """Send this disk's pending rollback-detection marker (epoch), or a new one, for `peer` to store. Raises
         RaftmqError if `peer` does not answer.
         """
-        shown = self._row.shown.get(peer.store, ShownEpochs()).next(self._boot, self._entropy)
+        shown = self._stored_epochs.shown.get(peer.store, SentEpochs()).next(self._boot_count, self._entropy)
         assert shown.pending is not None
-        self._row.shown[peer.store] = shown
+        self._stored_epochs.shown[peer.store] = shown
         await self._save()
         request = peer_pb2.WitnessEpochRequest(
             disk=to_fields(self._me),
@@ -290,10 +290,10 @@ class DiskEpochs:
         if answer.HasField("unknown"):
             await self._on_rollback_detected(f"node {peer.node} has seen a later state of this disk")
         else:
-            self._row.shown[peer.store] = ShownEpochs(confirmed=shown.pending)
+            self._stored_epochs.shown[peer.store] = SentEpochs(confirmed=shown.pending)
 
-    def _boot_shown_to(self, peer: PeerInfo) -> BootCount | None:
-        confirmed = self._row.shown[peer.store].confirmed
+    def _boot_count_confirmed_by(self, peer: PeerInfo) -> BootCount | None:
+        confirmed = self._stored_epochs.shown[peer.store].confirmed
         return None if confirmed is None else confirmed.boot_count
 
     async def _on_rollback_detected(self, reason: str) -> None:
@@ -305,7 +305,7 @@ class DiskEpochs:
         self.is_lost = True
         _log.error("this disk was put back from an older copy: the node starts anew", reason=reason)
         row = storage_pb2.LostHistoryRow(reason=reason)
-        await self._put(PutNode(LOST_HISTORY_KEY, row.SerializeToString()))
+        await self._put(PutNodeValue(LOST_HISTORY_KEY, row.SerializeToString()))
         self._fail(HistoryLost(reason))
 
     # -- storing peers' epochs ---------------------------------------------------------------------------------------
@@ -323,20 +323,20 @@ class DiskEpochs:
         disk = StoreId(message.disk.store)
         shown = from_message(Epoch, message.shown)
         confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
-        held = self._row.witnessed.get(disk)
+        held = self._stored_epochs.witnessed.get(disk)
         if held is not None and not _is_consistent_with(held, confirmed, shown):
             _log.error("a disk was put back from an older copy", peer=message.disk.node)
             return peer_pb2.WitnessEpochResponse(unknown=to_fields(held))
-        self._row.witnessed[disk] = shown
+        self._stored_epochs.witnessed[disk] = shown
         await self._save()
         return peer_pb2.WitnessEpochResponse()
 
     # -- shared helpers ----------------------------------------------------------------------------------------------
 
     async def _save(self) -> None:
-        await self._put(PutNode(EPOCHS_KEY, self._row.encode()))
+        await self._put(PutNodeValue(EPOCHS_KEY, self._stored_epochs.encode()))
 
-    async def _put(self, row: PutNode) -> None:
+    async def _put(self, row: PutNodeValue) -> None:
         """Write the rollback-detection markers (epochs) in `row` to disk, and return once they are durable."""
         durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write(row, lambda: complete_future(durable, None))
@@ -377,7 +377,7 @@ def rollback_reason(store: Store) -> str | None:
 
 async def prepare_rejoin(
     config: NodeConfig,
-    formation: Formation,
+    formation: ClusterIdentity,
     me: ReplicaId,
     store: Store,
     identify: Identify,
@@ -396,7 +396,7 @@ async def prepare_rejoin(
     addresses = {node: (at.host, at.port) for node in config.peers for at in [config.dial(node)]}
     last_reason = ""
     while True:
-        answers = await ask_all(addresses, identify, request)
+        answers = await identify_peers(addresses, identify, request)
         cluster_answers = {
             node: reply
             for node, reply in answers.items()
@@ -416,7 +416,7 @@ async def prepare_rejoin(
         )
         is_given_up = any(me.node in answer.vacant_nodes for answer in cluster_answers.values())
         if not missing and not is_given_up:
-            _suspect_all(store, cluster_answers)
+            _mark_all_replicas_suspect(store, cluster_answers)
             return
         reason = _disk_abandoned_message(me.node) if is_given_up else _waiting_for_nodes_message(missing)
         if reason != last_reason:
@@ -452,19 +452,19 @@ def _nodes_without_term(
     return sorted((member_nodes or peers) - {me.node} - reported)
 
 
-def _suspect_all(store: Store, cluster_answers: Mapping[NodeId, peer_pb2.IdentifyResponse]) -> None:
+def _mark_all_replicas_suspect(store: Store, cluster_answers: Mapping[NodeId, peer_pb2.IdentifyResponse]) -> None:
     before = EpochsRow.decode(store.node_value(EPOCHS_KEY))
     shown = dict(before.shown)
     boots = [store.identity.boot_count]
     for answer in cluster_answers.values():
         held = from_message(Epoch, answer.witnessed) if answer.HasField("witnessed") else None
-        shown[StoreId(answer.me.store)] = ShownEpochs(confirmed=held)
+        shown[StoreId(answer.me.store)] = SentEpochs(confirmed=held)
         boots.append(BootCount(0) if held is None else held.boot_count)
     store.mark_all_suspect(
         Term(max(answer.newest_term for answer in cluster_answers.values()) + TERMS_SPARE),
         BootCount(max(boots) + BOOTS_SPARE),
         [
-            PutNode(EPOCHS_KEY, EpochsRow(shown, before.witnessed).encode()),
-            PutNode(LOST_HISTORY_KEY, storage_pb2.LostHistoryRow().SerializeToString()),
+            PutNodeValue(EPOCHS_KEY, EpochsRow(shown, before.witnessed).encode()),
+            PutNodeValue(LOST_HISTORY_KEY, storage_pb2.LostHistoryRow().SerializeToString()),
         ],
     )

@@ -16,8 +16,8 @@ from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
-from raftmq.node.io_interfaces import Clock, PutNode, StorageError
+from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, ClusterIdentity
+from raftmq.node.io_interfaces import Clock, PutNodeValue, StorageError
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
@@ -32,12 +32,12 @@ late by no more than that."""
 AskPeers = Callable[[], Awaitable[Mapping[NodeId, peer_pb2.IdentifyResponse | None]]]
 
 
-class FirstStart:
+class RestoreAgingHold:
     """Keeps records from aging until the restored cluster has started. Create it before the replicas run."""
 
     def __init__(
         self,
-        formation: Formation,
+        formation: ClusterIdentity,
         replicas: ReplicaManager,
         local_partitions: LocalPartitions,
         clock: Clock,
@@ -55,11 +55,11 @@ class FirstStart:
         self.is_pending = bool(formation.restored_ms) and metadata is not None and _ends_with_restore(metadata)
         """Whether this node had not heard from a controller since the restore when the process started."""
         if self.is_pending:
-            self._hold()
+            self._postpone_aging()
 
     async def run(self) -> None:
-        while not self._has_started():
-            self._hold()
+        while not self._has_cluster_started():
+            self._postpone_aging()
             await asyncio.sleep(POLL_INTERVAL_S)
         began_ms = self.formation.restored_ms
         self._store(max(self._clock.wall_ms(), began_ms + 1))  # A crash may come while the peers are asked.
@@ -70,22 +70,22 @@ class FirstStart:
         ]
         self._store(min([self.formation.restored_ms, *reported]))
 
-    def _has_started(self) -> bool:
+    def _has_cluster_started(self) -> bool:
         metadata = self._replicas.group(CONTROLLER_GROUP)
         return metadata is not None and metadata.node.last_index > self._restored_index
 
-    def _hold(self) -> None:
+    def _postpone_aging(self) -> None:
         if self._aging_from_ms < (now_ms := self._clock.wall_ms()) + HOLD_MS // 2:
-            self._age_from(now_ms + HOLD_MS)
+            self._set_aging_start(now_ms + HOLD_MS)
 
     def _store(self, started_ms: int) -> None:
         self.formation = replace(self.formation, restored_ms=started_ms)
-        self._replicas.write_node(PutNode(FORMATION_KEY, self.formation.encode()), lambda: None)
+        self._replicas.write_node_value(PutNodeValue(FORMATION_KEY, self.formation.encode()), lambda: None)
         self._replicas.restored_ms = started_ms
         self._local_partitions.restore_gap = RestoreGap(self.formation.backup_ms, started_ms)
-        self._age_from(started_ms)
+        self._set_aging_start(started_ms)
 
-    def _age_from(self, wall_ms: int) -> None:
+    def _set_aging_start(self, wall_ms: int) -> None:
         self._aging_from_ms = wall_ms
         for replica in self._replicas.groups.values():
             replica.extents.restored_ms = wall_ms

@@ -43,7 +43,7 @@ class CopyFinding(NamedTuple):
     reason: str = ""
 
 
-class KeptCopies:
+class KeptReplicaVerifier:
     """Asks the replicas that stay to verify themselves. `scans` serves those on this node."""
 
     def __init__(self, me: NodeId, scans: RequestedScans, forward: Forward) -> None:
@@ -82,7 +82,7 @@ class KeptCopies:
             request = repair_pb2.VerifyReplicaRequest(
                 group=group, store=replica.store, operation=operation, committed_index=committed
             )
-            finding = await self._ask(replica.node, request, timeout_ms)
+            finding = await self._request_verification(replica.node, request, timeout_ms)
             if finding.condition is not Condition.UNFIT and replica not in configuration.caught_up:
                 return CopyFinding(Condition.UNFIT, f"the replica on node {replica.node} is not in sync")
             return finding
@@ -91,7 +91,9 @@ class KeptCopies:
         findings = await asyncio.gather(*map(examine, replicas))
         return explain_wait(dict(zip(replicas, findings, strict=True)), added, is_reduced=is_reduced)
 
-    async def _ask(self, node: NodeId, request: repair_pb2.VerifyReplicaRequest, timeout_ms: int) -> CopyFinding:
+    async def _request_verification(
+        self, node: NodeId, request: repair_pb2.VerifyReplicaRequest, timeout_ms: int
+    ) -> CopyFinding:
         send = self._scans.peer_methods.call if node == self._me else partial(self._forward, node)
         try:
             response = await VERIFY_REPLICA.call(send, request, timeout_ms)

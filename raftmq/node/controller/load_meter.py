@@ -15,7 +15,7 @@ from raftmq.core.metadata.balance import Measurements
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
+from raftmq.node.io_interfaces import Clock, DiskSpaceLevel, Forward
 from raftmq.node.partition.leader.append import Traffic
 from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.local_replicas import LocalReplicas
@@ -57,10 +57,10 @@ class LoadMeter:
             answer.replicas.add(group=group_id, size=replica.stored_bytes, traffic_bytes_per_s=per_s)
         return answer
 
-    async def survey(self, image: MetadataImage) -> Measurements:
+    async def measure_all_nodes(self, image: MetadataImage) -> Measurements:
         """Collect the measurements of all live nodes, except those that do not respond or run too old a release."""
         live = [number for number, node in sorted(image.nodes.items()) if not node.fenced]
-        answers = dict(zip(live, await asyncio.gather(*map(self._ask, live)), strict=True))
+        answers = dict(zip(live, await asyncio.gather(*map(self._measure_node, live)), strict=True))
         size = dict[GroupId, int]()
         traffic = Counter[GroupId]()
         for answer in answers.values():
@@ -69,10 +69,10 @@ class LoadMeter:
                 size[group] = max(size.get(group, 0), replica.size)
                 traffic[group] += replica.traffic_bytes_per_s
         free = {node: answer.free_bytes for node, answer in answers.items()}
-        short = [node for node in live if self._replicas.disk_level_of(node) is not DiskLevel.AMPLE]
+        short = [node for node in live if self._replicas.disk_level_of(node) is not DiskSpaceLevel.AMPLE]
         return Measurements(size, traffic, free, short)
 
-    async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
+    async def _measure_node(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
         if node == self._replicas.me.node:
             return await self.handle(Empty(), ASK_WITHIN_MS)
         try:

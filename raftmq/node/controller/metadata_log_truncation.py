@@ -43,7 +43,7 @@ class MetadataTruncation:
         if self._is_in_flight or replica is None or replica.extents.size < self.log_bytes_max:
             return
         assert isinstance(replica.machine, MetadataMachine)
-        if not replica.can_serve() or not replica.machine.has_snapshots:
+        if not replica.can_serve() or not replica.machine.supports_snapshots:
             return
         start, size = self._maintenance.removable_prefix(replica, now, self.held_bytes_max)
         if size >= self.log_bytes_max and start > replica.machine.raft_start:

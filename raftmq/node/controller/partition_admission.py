@@ -30,7 +30,7 @@ TIMEOUT_S = 120.0
 """Other topics wait at most this long for the partitions of a large topic to get leaders. Elections take less time."""
 
 
-class Capacity:
+class PartitionCapacity:
     """Decides on the controller leader whether and when a large topic may be created.
 
     `lateness` returns how late a node is, in milliseconds. `is_led` returns whether a partition has a leader.
@@ -43,13 +43,13 @@ class Capacity:
         change: Callable[[], Awaitable[None]],
         election_timeout: int,
     ) -> None:
-        self._lateness = lateness
-        self._is_led = is_led
-        self._change = change
-        self._late_max = CEILING * election_timeout // 2
-        self._electing: list[GroupId] = []
+        self._lateness_of_node = lateness
+        self._has_leader_or_is_deleted = is_led
+        self._wait_for_change = change
+        self._lateness_max = CEILING * election_timeout // 2
+        self._partitions_in_election: list[GroupId] = []
         """The partitions of the last large topic for which no leader is known yet."""
-        self._until = 0.0
+        self._election_deadline = 0.0
 
     def expect(self, decided: Sequence[Event], before: Mapping[NodeId, NodeLoad]) -> Sequence[Event]:
         """Raise PreconditionFailed if the new partitions in a metadata change would overload a node. Otherwise return
@@ -61,17 +61,17 @@ class Capacity:
             if isinstance(event, TopicCreated | PartitionsAdded) and len(event.partitions) > LARGE:
                 more = Counter(replica.node for partition in event.partitions for replica in partition.replicas)
                 for node, replicas in sorted(more.items()):
-                    self._expect(node, before.get(node, NodeLoad()).replicas, replicas)
+                    self._expect_room_on_node(node, before.get(node, NodeLoad()).replicas, replicas)
         return decided
 
-    def _expect(self, node: NodeId, present: int, more: int) -> None:
-        late = self._lateness(node)
+    def _expect_room_on_node(self, node: NodeId, present: int, more: int) -> None:
+        late = self._lateness_of_node(node)
         expected = late * (present + more) // max(present, UNCOUNTED)
-        if expected > self._late_max:
+        if expected > self._lateness_max:
             raise PreconditionFailed(
                 f"node {node} is busy: its event loop lags by up to {late / 1000:.1f} s with {present} replicas, and "
                 f"{more} more would raise that to {expected / 1000:.1f} s, above the limit of "
-                f"{self._late_max / 1000:.1f} s. Use fewer partitions, delete topics, or add nodes or CPUs",
+                f"{self._lateness_max / 1000:.1f} s. Use fewer partitions, delete topics, or add nodes or CPUs",
                 field="partitions",
             )
 
@@ -81,29 +81,29 @@ class Capacity:
         Raises PreconditionFailed if that is after `deadline`. The error is not retriable, because an automatic retry
         would only make the client wait longer.
         """
-        if partitions <= LARGE or not self._electing:
+        if partitions <= LARGE or not self._partitions_in_election:
             return
         try:
-            async with asyncio.timeout_at(min(deadline, self._until)):
-                await self.wait_for_leaders(self._electing)
+            async with asyncio.timeout_at(min(deadline, self._election_deadline)):
+                await self.wait_for_leaders(self._partitions_in_election)
         except TimeoutError:
-            if deadline < self._until:
+            if deadline < self._election_deadline:
                 raise PreconditionFailed(
-                    f"leaders of up to {len(self._electing)} partitions that were created before are still being "
-                    "elected: create large topics one at a time, when 'raftmq cluster status' shows no partition "
-                    "without a leader",
+                    f"leaders of up to {len(self._partitions_in_election)} partitions that were created before are "
+                    f"still being elected: create large topics one at a time, when 'raftmq cluster status' shows no "
+                    f"partition without a leader",
                     field="partitions",
                 ) from None
 
     def note_created(self, groups: Sequence[GroupId]) -> None:
         if len(groups) > LARGE:
-            self._electing = list(groups)
-            self._until = asyncio.get_running_loop().time() + TIMEOUT_S
+            self._partitions_in_election = list(groups)
+            self._election_deadline = asyncio.get_running_loop().time() + TIMEOUT_S
 
     async def wait_for_leaders(self, waiting: list[GroupId]) -> None:
         """Wait until every Raft group in `waiting` has a leader, and remove each from the list once it does."""
         while waiting:
-            if self._is_led(waiting[-1]):
+            if self._has_leader_or_is_deleted(waiting[-1]):
                 waiting.pop()
             else:
-                await self._change()
+                await self._wait_for_change()

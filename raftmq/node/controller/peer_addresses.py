@@ -25,7 +25,7 @@ from typing import TypeGuard
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.config import Address as HostPort
 from raftmq.config import NodeConfig
@@ -33,7 +33,7 @@ from raftmq.core.metadata.cluster_operations import check_address
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.controller.cluster_bootstrap import Identify, ask_all
+from raftmq.node.controller.cluster_bootstrap import Identify, identify_peers
 
 Address = tuple[str, int]
 """The host and port of a node's peer listener."""
@@ -60,7 +60,7 @@ class PeerAddresses:
         self._reported = {
             node: at for node, at in self._reported.items() if node in unreached or at == self.dialled.get(node)
         }
-        before = {node: (self.addresses_of(node), self._disk(node)) for node in self.dialled}
+        before = {node: (self.addresses_of(node), self._registered_disk_of(node)) for node in self.dialled}
         self._image = image
         # Nodes that are being added or removed are dialled until that is finished.
         nodes = {*self._config.peers, *image.nodes, *image.addresses()} - {self._config.node_id}
@@ -68,7 +68,10 @@ class PeerAddresses:
         for node in sorted(nodes):
             addresses = self.addresses_of(node)
             old_addresses, old_disk = before.get(node, ((), None))
-            is_same = old_disk in (None, self._disk(node))  # the old disk's process may still answer at its old address
+            is_same = old_disk in (
+                None,
+                self._registered_disk_of(node),
+            )  # the old disk's process may still answer at its old address
             if node in before and is_same and (node not in unreached or addresses == old_addresses):
                 dialled[node] = self.dialled[node]
             else:
@@ -78,7 +81,7 @@ class PeerAddresses:
     def has_removed(self, node: NodeId) -> bool:
         return self._image.has_removed(node)
 
-    def _disk(self, node: NodeId) -> ReplicaId | None:
+    def _registered_disk_of(self, node: NodeId) -> ReplicaId | None:
         node_record = self._image.nodes.get(node)
         return None if node_record is None else node_record.id
 
@@ -98,7 +101,7 @@ class PeerAddresses:
             addresses.append(self._reported[node])
         return tuple(dict.fromkeys(addresses))
 
-    def report(self, node: NodeId, host: str, port: int, unreached: Collection[NodeId]) -> None:
+    def note_reported_address(self, node: NodeId, host: str, port: int, unreached: Collection[NodeId]) -> None:
         """Record an address that was reported for `node`. It is ignored if `node` is unknown or connected, or if the
         address is invalid."""
         if node not in self.dialled or node not in unreached:
@@ -169,16 +172,16 @@ class PeerDiscovery:
         self._request = request
         self._identify = identify
         self._peers = peers
-        self._unreached = unreached
+        self._unreached_nodes = unreached
         self._has_controller = has_controller
-        self._heard = heard
+        self._on_addresses_changed = heard
         self._report_removed = report_removed
 
     async def run(self) -> None:
         """Check once a second that there is a controller leader and that all nodes are connected, until cancelled."""
         alone = 0
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             alone = 0 if self._has_controller() else alone + 1
             if alone >= LOOKS_BEFORE_ASKING:
                 await self._probe_peers()
@@ -186,22 +189,22 @@ class PeerDiscovery:
                 self.missing = ""
                 self.members = frozenset()
                 self._report_removed(False)
-                lost = [node for node in sorted(self._unreached()) if len(self._peers.addresses_of(node)) > 1]
+                lost = [node for node in sorted(self._unreached_nodes()) if len(self._peers.addresses_of(node)) > 1]
                 if lost:
-                    self._find(await self._ask(lost))
+                    self._adopt_working_addresses(await self._identify_nodes(lost))
 
     async def _probe_peers(self) -> None:
         dialled = list(self._peers.dialled)
-        answers = await self._ask(dialled)
-        unreached = self._unreached()
+        answers = await self._identify_nodes(dialled)
+        unreached = self._unreached_nodes()
         reported: dict[NodeId, tuple[str, int]] = {}
         for (node, _), answer in sorted(answers.items()):
-            if self._is(answer, node) and not self._peers.has_removed(node):
+            if self._is_answer_from(answer, node) and not self._peers.has_removed(node):
                 if answer.removed_you:
                     self._report_removed(True)
                 for peer in answer.nodes:
                     reported[NodeId(peer.node)] = peer.peer_host, peer.peer_port
-                    self._peers.report(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)
+                    self._peers.note_reported_address(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)
         self.members = frozenset(reported) or self.members
         # If no node answers, the addresses reported earlier may still be right.
         unknown = {
@@ -210,32 +213,34 @@ class PeerDiscovery:
         if unknown != self.addresses:
             _log.info("heard of nodes that joined meanwhile", nodes=sorted(unknown))
             self.addresses = unknown
-            self._heard()
-        self._find(answers)
+            self._on_addresses_changed()
+        self._adopt_working_addresses(answers)
         self._log_missing_nodes(answers)
 
-    async def _ask(self, nodes: Collection[NodeId]) -> Answers:
+    async def _identify_nodes(self, nodes: Collection[NodeId]) -> Answers:
         addresses = {(node, at): at for node in nodes for at in self._peers.addresses_of(node)}
-        return await ask_all(addresses, self._identify, self._request)
+        return await identify_peers(addresses, self._identify, self._request)
 
-    def _find(self, answers: Answers) -> None:
+    def _adopt_working_addresses(self, answers: Answers) -> None:
         """Switch each unreachable node to an address at which it has answered a discovery request."""
         moved = []
-        for node in sorted(self._unreached()):
-            addresses = [at for (asked, at), answer in answers.items() if asked == node and self._is(answer, node)]
+        for node in sorted(self._unreached_nodes()):
+            addresses = [
+                at for (asked, at), answer in answers.items() if asked == node and self._is_answer_from(answer, node)
+            ]
             if addresses and self._peers.dialled.get(node) not in addresses:
                 self._peers.dialled[node] = addresses[0]
                 moved.append(f"{node} at {HostPort(*addresses[0])}")
         if moved:
             _log.info("found nodes at other addresses than those they had", nodes=moved)
-            self._heard()
+            self._on_addresses_changed()
 
     def _log_missing_nodes(self, answers: Answers) -> None:
         """Log which nodes are missing, whenever that changes."""
         silent = []
-        for node in sorted(self._unreached()):
+        for node in sorted(self._unreached_nodes()):
             asked = {at: answer for (asked_node, at), answer in answers.items() if asked_node == node}
-            if asked and not any(self._is(answer, node) for answer in asked.values()):
+            if asked and not any(self._is_answer_from(answer, node) for answer in asked.values()):
                 addresses = " or ".join(self._format_address(at, answer) for at, answer in asked.items())
                 silent.append(f"node {node} does not answer at {addresses}")
         missing = "" if not silent or self._has_controller() else f"{'; '.join(silent)}: {REMEDY}"
@@ -243,7 +248,9 @@ class PeerDiscovery:
             _log.warning("this node knows no leader of the cluster", missing=missing)
         self.missing = missing
 
-    def _is(self, answer: peer_pb2.IdentifyResponse | None, node: NodeId) -> TypeGuard[peer_pb2.IdentifyResponse]:
+    def _is_answer_from(
+        self, answer: peer_pb2.IdentifyResponse | None, node: NodeId
+    ) -> TypeGuard[peer_pb2.IdentifyResponse]:
         return answer is not None and answer.cluster_id == self._cluster_id and answer.me.node == node
 
     def _format_address(self, at: tuple[str, int], answer: peer_pb2.IdentifyResponse | None) -> str:

@@ -21,7 +21,7 @@ from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.immutable_maps import changed_keys
 from raftmq.core.metadata.policies import RankedPolicies, compile_pattern
-from raftmq.core.metadata.policy_reconciliation import updates
+from raftmq.core.metadata.policy_reconciliation import policy_update_events
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.scheduling.scheduler import pause
@@ -35,7 +35,7 @@ WITHIN_MS = 5_000
 PAUSE_S = 0.5
 
 
-def batch_size(policies: RankedPolicies) -> int:
+def names_per_batch(policies: RankedPolicies) -> int:
     """Return how many names can be matched against the policies without holding up the event loop."""
     return max(1, min(BATCH_MAX, MATCHES_MAX // max(map(len, policies.values()), default=1)))
 
@@ -51,7 +51,7 @@ class PolicyRollout:
         self._applied: RankedPolicies = {}
         """The policies that all queues and exchanges have, if the controller leader is still `_applied_by`."""
         self._applied_by: tuple[NodeId, Term] | None = None
-        self._progress = asyncio.Event()
+        self._progress_event = asyncio.Event()
 
     async def run(self) -> None:
         """Watch the metadata for policy changes and apply them, until cancelled."""
@@ -66,8 +66,8 @@ class PolicyRollout:
                     _log.info("policies are not fully applied yet", reason=error.reason, detail=error.message)
                     await asyncio.sleep(PAUSE_S)
             else:
-                self._progress.set()
-                self._progress = asyncio.Event()
+                self._progress_event.set()
+                self._progress_event = asyncio.Event()
                 await self._controller.change()
 
     async def wait(self, timeout_ms: int) -> None:
@@ -75,7 +75,7 @@ class PolicyRollout:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 while self._is_due():
-                    await self._progress.wait()
+                    await self._progress_event.wait()
 
     def _is_due(self) -> bool:
         leader = self._controller.controller()
@@ -106,18 +106,18 @@ class PolicyRollout:
                 for name, record in records.items()
                 if (prefix_of(name) in changed if prefix_of(name) in policies else record.policy is not None)
             )
-            size = batch_size(policies)
+            size = names_per_batch(policies)
             return (names[start : start + size] for start in range(0, len(names), size))
 
         for names in batches(image.topics):
-            await self._update(partial(updates, topics=names))
+            await self._commit_if_changed(partial(policy_update_events, topics=names))
         for names in batches(image.exchanges):
-            await self._update(partial(updates, exchanges=names))
+            await self._commit_if_changed(partial(policy_update_events, exchanges=names))
         if self._controller.image.ranked_policies is policies:
             self._applied = policies
             self._applied_by = leader
 
-    async def _update(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> None:
+    async def _commit_if_changed(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> None:
         if decide(self._controller.image):
             await self._controller.decide(decide, WITHIN_MS)
         await pause()

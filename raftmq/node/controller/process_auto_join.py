@@ -41,7 +41,7 @@ class ProcessAdmission:
         self._controller = controller
         self._operations = operations
         self._forward = forward
-        self._logged: dict[NodeId, str] = {}
+        self._last_logged_errors: dict[NodeId, str] = {}
         """The last error that was logged for each process."""
 
     async def run(self) -> None:
@@ -51,8 +51,8 @@ class ProcessAdmission:
                 try:
                     await self._admit(process)
                 except RaftmqError as error:
-                    if self._logged.get(process.node_id) != error.message:
-                        self._logged[process.node_id] = error.message
+                    if self._last_logged_errors.get(process.node_id) != error.message:
+                        self._last_logged_errors[process.node_id] = error.message
                         _log.warning("a process cannot join the cluster", process=process.node_id, reason=error.message)
 
     async def _admit(self, process: NodeConfig) -> None:

@@ -28,7 +28,7 @@ def id_offset(cluster_id: str) -> int:
     return OFFSET_MIN + int.from_bytes(digest, "big") % (OFFSET_MAX - OFFSET_MIN)
 
 
-def is_foreign(producer_id: int, cluster_id: str, next_producer_id: int) -> bool:
+def is_from_other_cluster(producer_id: int, cluster_id: str, next_producer_id: int) -> bool:
     """Return whether another cluster must have issued `producer_id`. `next_producer_id` is that of the metadata."""
     number = producer_id % 2**NUMBER_BITS
     allocated = next_producer_id + LAG_MAX

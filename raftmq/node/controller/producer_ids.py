@@ -24,18 +24,18 @@ class ProducerIds:
     def __init__(self, controller: MetadataAccess) -> None:
         self._controller = controller
         self._block = range(0)
-        self._allocating = asyncio.Lock()
+        self._allocation_lock = asyncio.Lock()
 
     async def allocate(self, count: int, timeout_ms: int) -> int:
         """Allocate `count` consecutive producer ids and return the first. If this node has too few ids in reserve, it
         requests a new block from the controller leader, and raises RaftmqError if that fails.
         """
         assert 0 < count <= nodes.PRODUCER_ID_BLOCK
-        async with self._allocating:
+        async with self._allocation_lock:
             block = self._block
             if len(block) < count:
-                block = _ids(
-                    await self._controller.call_with_retries(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms)
+                block = _ids_in_block(
+                    await self._controller.call_with_retries(ALLOCATE_PRODUCER_IDS, self._block_request(), timeout_ms)
                 )
             left = block[count:]
             # Keep the larger remainder, so that a few large requests do not use up the ids for many small requests.
@@ -48,7 +48,9 @@ class ProducerIds:
         the controller has no quorum. Raises RaftmqError if the call to the controller leader fails.
         """
         if len(self._block) <= nodes.PRODUCER_ID_BLOCK // 10:
-            block = _ids(await self._controller.ask_leader(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
+            block = _ids_in_block(
+                await self._controller.ask_leader(ALLOCATE_PRODUCER_IDS, self._block_request(), timeout_ms)
+            )
             if len(block) > len(self._block):
                 self._block = block
 
@@ -68,9 +70,9 @@ class ProducerIds:
         assert isinstance(block, events.ProducerIdsAllocated)
         return storage_pb2.ProducerIdsAllocated(node=node, first=block.first, count=block.count)
 
-    def _request(self) -> storage_pb2.ProducerIdsAllocated:
+    def _block_request(self) -> storage_pb2.ProducerIdsAllocated:
         return storage_pb2.ProducerIdsAllocated(node=self._controller.node_id)
 
 
-def _ids(block: storage_pb2.ProducerIdsAllocated) -> range:
+def _ids_in_block(block: storage_pb2.ProducerIdsAllocated) -> range:
     return range(block.first, block.first + block.count)

@@ -57,7 +57,7 @@ class _Request:
             self.answer.set_result(self.outcome)
 
 
-class Decisions:
+class MetadataChangeQueue:
     """The queue of metadata changes that wait to be proposed.
 
     Call ``wake`` whenever the metadata group makes progress or changes leader.
@@ -66,15 +66,15 @@ class Decisions:
     def __init__(self, replicas: LocalReplicas, replay: Replay) -> None:
         self._replicas = replicas
         self._replay = replay
-        self._waiting: deque[_Request] = deque()
-        self._is_due = False
+        self._pending_changes: deque[_Request] = deque()
+        self._is_proposal_scheduled = False
 
-    async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
+    async def commit(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
         """Queue the metadata change that `decide` computes, and return its events once they are committed and applied.
         Raises DeadlineExceeded after `timeout_ms`. ``Controller.decide`` lists the other errors.
         """
         request = _Request(decide, asyncio.get_running_loop().create_future())
-        self._waiting.append(request)
+        self._pending_changes.append(request)
         self._propose_pending()
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -90,23 +90,23 @@ class Decisions:
 
         This is safe while the replicas are being processed, because nothing is proposed until afterwards.
         """
-        if self._waiting and not self._is_due:
-            self._is_due = True
+        if self._pending_changes and not self._is_proposal_scheduled:
+            self._is_proposal_scheduled = True
             asyncio.get_running_loop().call_soon(self._propose_pending)
 
     def _propose_pending(self) -> None:
         """Compute and propose the pending metadata changes, if that is possible now."""
-        self._is_due = False
-        while self._waiting:
+        self._is_proposal_scheduled = False
+        while self._pending_changes:
             group = self._replicas.group(CONTROLLER_GROUP)
-            if self._waiting[0].answer.done():
-                self._waiting.popleft()
+            if self._pending_changes[0].answer.done():
+                self._pending_changes.popleft()
             elif group is None or not group.is_leader:
-                request = self._waiting.popleft()
+                request = self._pending_changes.popleft()
                 request.outcome = NotLeader("this node is not the controller leader")
                 request.settle()
             elif self._is_caught_up(group):
-                self._make_some(group)
+                self._propose_batch(group)
             else:
                 return
 
@@ -114,13 +114,13 @@ class Decisions:
     def _is_caught_up(replica: Replica) -> bool:
         return replica.can_serve() and replica.machine.applied_index == replica.node.last_index
 
-    def _make_some(self, replica: Replica) -> None:
+    def _propose_batch(self, replica: Replica) -> None:
         assert isinstance(replica.machine, MetadataMachine)
         image = replica.machine.image
         body = b""
         made = list[_Request]()
-        while self._waiting and len(made) < AT_ONCE and len(body) < ENOUGH_BYTES:
-            request = self._waiting.popleft()
+        while self._pending_changes and len(made) < AT_ONCE and len(body) < ENOUGH_BYTES:
+            request = self._pending_changes.popleft()
             if request.answer.done():
                 continue
             try:
@@ -150,7 +150,7 @@ class Decisions:
         `answer` is an error if the entry is not known to be applied.
         """
         if isinstance(answer, RaftmqError):
-            self._waiting.extendleft(request for request in reversed(made) if not request.is_proposed)
+            self._pending_changes.extendleft(request for request in reversed(made) if not request.is_proposed)
             made = [request for request in made if request.is_proposed]
             for request in made:
                 request.outcome = answer.copy()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.membership import SILENT_AFTER_MS, nodes_missing_for_quorum
@@ -32,39 +32,41 @@ class QuorumWatch:
     ) -> None:
         self._replicas = replicas
         self._partition_of = partition_of
-        self._seen: dict[tuple[NodeId, ...], list[GroupId]] = {}
-        self._logged: dict[tuple[NodeId, ...], list[GroupId]] = {}
-        self._checks = 0
-        self._heard: set[NodeId] = set()
+        self._last_seen_losses: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        self._logged_losses: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        self._check_count = 0
+        self._nodes_heard_from: set[NodeId] = set()
 
     async def run(self) -> None:
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             self.check_quorums()
 
     def check_quorums(self) -> None:
         """Check once. A loss is logged when two consecutive checks agree, because leaderships end one after another."""
-        self._checks += 1
+        self._check_count += 1
         seen = self._groups_without_quorum()
-        before = self._seen
-        self._seen = seen
-        if seen != before or seen == self._logged:
+        before = self._last_seen_losses
+        self._last_seen_losses = seen
+        if seen != before or seen == self._logged_losses:
             return
         for down, groups in seen.items():
-            if self._logged.get(down) != groups:
+            if self._logged_losses.get(down) != groups:
                 _log.error("quorum lost", away=list(down), count=len(groups), partitions=self._format_groups(groups))
         if not seen:
-            _log.info("quorum is back", count=len({group for groups in self._logged.values() for group in groups}))
-        self._logged = seen
+            _log.info(
+                "quorum is back", count=len({group for groups in self._logged_losses.values() for group in groups})
+            )
+        self._logged_losses = seen
 
     def _groups_without_quorum(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
         """Return the Raft groups that cannot elect a leader, keyed by the nodes that they are missing."""
         silent = {
             node for node in self._replicas.heartbeats.nodes if self._replicas.silence_ms(node) >= SILENT_AFTER_MS
         }
-        self._heard.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
-        if self._checks <= STARTUP_CHECKS:
-            silent &= self._heard
+        self._nodes_heard_from.update(node for node in self._replicas.heartbeats.nodes if node not in silent)
+        if self._check_count <= STARTUP_CHECKS:
+            silent &= self._nodes_heard_from
         groups_by_down_nodes: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
             if not group.status.is_halted and group.node.leader is None:

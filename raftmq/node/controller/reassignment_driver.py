@@ -26,7 +26,7 @@ from raftmq.core.metadata import cluster_operations, replication_factor
 from raftmq.core.metadata.balance import BalancePlan
 from raftmq.core.metadata.cluster_operations import MOVES_AT_ONCE, SMALL_MOVES_AT_ONCE
 from raftmq.core.metadata.events import Event, OperationKind
-from raftmq.core.metadata.host_grouping import host_of, with_processes
+from raftmq.core.metadata.host_grouping import host_of, node_with_host_processes
 from raftmq.core.metadata.image import (
     MetadataImage,
     OperationRecord,
@@ -36,7 +36,7 @@ from raftmq.core.metadata.image import (
     is_vacant,
 )
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.metadata.move_estimates import Outlook, estimate_moves, moves_of
+from raftmq.core.metadata.move_estimates import MoveEstimate, estimate_moves, moves_of
 from raftmq.core.raft.forced_reconfiguration import recovery_era
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
@@ -45,7 +45,7 @@ from raftmq.node.controller.balancing import Balancer
 from raftmq.node.controller.cluster_bootstrap import Identify, identify_request
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.kept_copies import KeptCopies
+from raftmq.node.controller.kept_copies import KeptReplicaVerifier
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
@@ -73,7 +73,7 @@ class Operations:
         controller: Controller,
         replicas: LocalReplicas,
         groups: RaftGroupAdmin,
-        kept_copies: KeptCopies,
+        kept_copies: KeptReplicaVerifier,
         metadata_group: MetadataGroup,
         identify: Identify,
         clock: Clock,
@@ -87,15 +87,17 @@ class Operations:
         self._metadata_group = metadata_group
         self._identify = identify
         self._clock = clock
-        self._measuring = measuring
-        self._foresee = partial(
+        self._load_meter = measuring
+        self._estimate_moves = partial(
             estimate_moves, bytes_per_s=snapshot_bytes_per_s, verify_bytes_per_s=kept_copies.bytes_per_s
         )
-        self._balancing = Balancer(replicas, measuring, clock, snapshot_bytes_per_s)
-        self._waits: dict[int, str] = {}
-        self._stepped = False
-        self._outdated: dict[tuple[int, GroupId], LogIndex] = {}
-        """For the moves that ``_fence`` rolls back, by operation and group, the configuration that must be replaced."""
+        self._balancer = Balancer(replicas, measuring, clock, snapshot_bytes_per_s)
+        self._waiting_reasons: dict[int, str] = {}
+        self._has_made_progress = False
+        self._outdated_config_indexes: dict[tuple[int, GroupId], LogIndex] = {}
+        """For the moves that ``_removal_rollback_step`` rolls back, by operation and group, the configuration that must
+        be replaced.
+        """
         self._sizes: tuple[Tick, Mapping[GroupId, int]] | None = None
         """When the replicas were last measured for the running operations, and their sizes."""
 
@@ -114,7 +116,7 @@ class Operations:
             peer_port = node_record.peer_port
         cluster_operations.check_address(peer_host, peer_port)
         answered = await self._identify_node(peer_host, peer_port, "peer_host")
-        return await self._begin(
+        return await self._start_operation(
             lambda image, now: cluster_operations.add_node(image, node, answered, peer_host, peer_port, now),
             timeout_ms,
             validate_only,
@@ -122,14 +124,14 @@ class Operations:
 
     async def drain_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
         in_sync = await self._in_sync_after_elections()
-        return await self._begin(
+        return await self._start_operation(
             lambda image, now: cluster_operations.drain_node(image, node, in_sync(image), now),
             timeout_ms,
             validate_only,
         )
 
     async def remove_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        return await self._begin(
+        return await self._start_operation(
             lambda image, now: cluster_operations.remove_node(image, node, now), timeout_ms, validate_only
         )
 
@@ -144,23 +146,25 @@ class Operations:
         validate_only: bool = False,
     ) -> OperationRecord:
         def decide(image: MetadataImage, now: int) -> Sequence[Event]:
-            return cluster_operations.move_replica(image, topic, partition, source, target, self._in_sync(image), now)
+            return cluster_operations.move_replica(
+                image, topic, partition, source, target, self._in_sync_by_group(image), now
+            )
 
-        return await self._begin(decide, timeout_ms, validate_only)
+        return await self._start_operation(decide, timeout_ms, validate_only)
 
     async def reassign(
         self, topic: str, partition: int, nodes: Sequence[NodeId], timeout_ms: int, *, validate_only: bool = False
     ) -> OperationRecord:
         def decide(image: MetadataImage, now: int) -> Sequence[Event]:
-            return cluster_operations.reassign(image, topic, partition, nodes, self._in_sync(image), now)
+            return cluster_operations.reassign(image, topic, partition, nodes, self._in_sync_by_group(image), now)
 
-        return await self._begin(decide, timeout_ms, validate_only)
+        return await self._start_operation(decide, timeout_ms, validate_only)
 
     async def change_replication_factor(
         self, topic: str, factor: int, timeout_ms: int, *, validate_only: bool = False
     ) -> OperationRecord:
         in_sync = await self._in_sync_after_elections()
-        return await self._begin(
+        return await self._start_operation(
             lambda image, now: replication_factor.change(image, topic, factor, in_sync(image), now),
             timeout_ms,
             validate_only,
@@ -173,10 +177,10 @@ class Operations:
         """
         answered = {
             node_record.id.node: await self._identify_node(node_record.peer_host, node_record.peer_port, "node_id")
-            for node_record in with_processes(self._controller.image, node)
+            for node_record in node_with_host_processes(self._controller.image, node)
         }
         in_sync = await self._in_sync_after_elections()
-        return await self._begin(
+        return await self._start_operation(
             lambda image, now: cluster_operations.repair_host(image, node, answered, in_sync(image), now),
             timeout_ms,
             validate_only,
@@ -190,19 +194,19 @@ class Operations:
         """
         self._controller.preview(lambda image: cluster_operations.start_rebalance(image, 0, 0))
         image, now = self._controller.image, self._clock.wall_ms()
-        plan, measured = await self._balancing.plan(image)
+        plan, measured = await self._balancer.plan(image)
         if not (plan.moves or plan.preferences):
             return _already_balanced_result(plan, now)
         if validate_only:
             preview = self._controller.preview(
                 lambda image: cluster_operations.start_rebalance(image, len(plan.moves), now)
             )
-            foreseen = self._foresee(image, plan.moves, measured.size, preferences=plan.preferences, at_once=1)
+            foreseen = self._estimate_moves(image, plan.moves, measured.size, preferences=plan.preferences, at_once=1)
             return _to_dry_run(preview.operations[image.next_operation_id], foreseen)
-        begun = await self._begin(
+        begun = await self._start_operation(
             lambda image, now: cluster_operations.start_rebalance(image, len(plan.moves), now), timeout_ms
         )
-        self._balancing.set_plan(begun.id, plan, measured)
+        self._balancer.set_plan(begun.id, plan, measured)
         return begun
 
     async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
@@ -220,7 +224,7 @@ class Operations:
         """Return what a running cluster operation was last seen waiting for, or why a finished operation ended."""
         if operation.is_over:
             return operation.reason
-        return self._waits.get(operation.id, "the controller has not checked its progress yet")
+        return self._waiting_reasons.get(operation.id, "the controller has not checked its progress yet")
 
     def moves_left(self, operation: OperationRecord) -> int:
         """Return how many replicas a cluster operation, such as a node drain, has yet to move."""
@@ -228,7 +232,7 @@ class Operations:
         if operation.is_over:
             return 0
         if operation.kind is OperationKind.BALANCE:
-            return self._balancing.moves_left(image, operation)
+            return self._balancer.moves_left(image, operation)
         if operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR:
             return replication_factor.moves_left(image, operation)
         left = len(cluster_operations.partitions_left_to_move(image, operation))
@@ -251,7 +255,7 @@ class Operations:
             )
         return ReplicaId(NodeId(answer.me.node), StoreId(answer.me.store))
 
-    async def _begin(
+    async def _start_operation(
         self, decide: Callable[[MetadataImage, int], Sequence[Event]], timeout_ms: int, validate_only: bool = False
     ) -> OperationRecord:
         now = self._clock.wall_ms()
@@ -260,17 +264,17 @@ class Operations:
             preview = self._controller.preview(lambda image: decide(image, now))
             operation = preview.operations[number]
             begun = [started for started in preview.running_operations() if started.id >= number]
-            in_sync = self._in_sync(preview)
+            in_sync = self._in_sync_by_group(preview)
             moves = [move for started in begun for move in moves_of(preview, started, in_sync)]
-            size = (await self._measuring.survey(preview)).size if moves else {}
-            return _to_dry_run(operation, self._foresee(preview, moves, size))
+            size = (await self._load_meter.measure_all_nodes(preview)).size if moves else {}
+            return _to_dry_run(operation, self._estimate_moves(preview, moves, size))
         decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
         started = decided[0]
         operation = self._controller.image.operations[started.operation]  # type: ignore[union-attr]
         _log.info("operation began", operation=operation.id, kind=operation.kind.name, node=operation.node)
         return operation
 
-    def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
+    def _in_sync_by_group(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
         return {
             group: self._replicas.in_sync(group)
             for group in image.groups
@@ -288,7 +292,7 @@ class Operations:
         await self._controller.wait_for_leaders()
 
         def in_sync(image: MetadataImage) -> cluster_operations.InSync:
-            in_sync_by_group = self._in_sync(image)
+            in_sync_by_group = self._in_sync_by_group(image)
             up = {node.id for node in image.nodes.values() if not node.fenced}
             for group in map(GroupId, range(first_new, image.next_group_id)):
                 if not in_sync_by_group.get(group) and (topic_and_partition := image.partition(group)) is not None:
@@ -302,20 +306,20 @@ class Operations:
     # -- driving -----------------------------------------------------------------------------------------------------
 
     @property
-    def _timeout_ms(self) -> int:
+    def _step_timeout_ms(self) -> int:
         """The time allowed for one step. It grows with the delays of overloaded nodes, or no step would ever end."""
         replicas = self._replicas
         return int(CALL_TIMEOUT_MS * replicas.adaptive_timeout.timeout_factor(replicas.me.node))
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
-            self._stepped = False
+            await asyncio.sleep(BUSY_INTERVAL_S if self._has_made_progress else INTERVAL_S)
+            self._has_made_progress = False
             while not self._replicas.leads(CONTROLLER_GROUP) or not self._controller.image.running_operations():
-                self._waits.clear()
-                self._outdated.clear()
+                self._waiting_reasons.clear()
+                self._outdated_config_indexes.clear()
                 self._sizes = None
-                self._balancing.forget()
+                self._balancer.forget()
                 await self._controller.change()
             try:
                 await self._run_round()
@@ -323,13 +327,13 @@ class Operations:
                 _log.info("operations wait", reason=error.reason, detail=error.message)
 
     async def _run_round(self) -> None:
-        await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
+        await self._replicas.barrier(CONTROLLER_GROUP, self._step_timeout_ms)
         image = self._controller.image
         running = image.running_operations()
         waits = await asyncio.gather(
             *(self._step_status(self._advance_operation(image, operation)) for operation in running)
         )
-        self._waits = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
+        self._waiting_reasons = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
 
     async def _step_status(self, work: Awaitable[str]) -> str:
         """Await one step of a cluster operation, and return its status text: what it is waiting for, or its error
@@ -347,12 +351,12 @@ class Operations:
     async def _advance_operation(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Advance a cluster operation as far as is possible now, and return a description of what it is waiting for."""
         is_balance = operation.kind is OperationKind.BALANCE
-        moving = image.moves_of(operation.id)
+        moving = image.moving_partitions(operation.id)
         if operation.state is OperationState.RUNNING and await self._begin_moves(image, operation, len(moving)):
             return "starting replica moves"
         if moving:
             waits = await asyncio.gather(
-                *(self._step_status(self._move(image, operation, partition)) for partition in moving)
+                *(self._step_status(self._advance_move(image, operation, partition)) for partition in moving)
             )
             reasons = [
                 f"{image.groups[partition.group][0]}/{partition.partition}: {reason}"
@@ -362,30 +366,30 @@ class Operations:
             more = reasons[MOVES_AT_ONCE:]
             return "; ".join(reasons[:MOVES_AT_ONCE]) + (f"; and {len(more)} more" if more else "")
         if operation.state is OperationState.CANCELLING:
-            await self._end(operation, is_cancelled=True)
+            await self._end_operation(operation, is_cancelled=True)
             return ""
         if is_balance:
-            waits_for = await self._balancing.replan(image, operation)
+            waits_for = await self._balancer.replan(image, operation)
             if not waits_for:
-                await self._end(operation)
+                await self._end_operation(operation)
             return waits_for
         if left := cluster_operations.partitions_left_to_move(image, operation):
             topic, partition = left[0]
             return f"no live node can take the replica of {topic.name}/{partition.partition}, or it is being moved"
         is_resize = operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR
         if operation.kind is OperationKind.MOVE_REPLICA or (is_resize and operation.group not in image.groups):
-            await self._end(operation, is_cancelled=True, reason="the topic was deleted")
+            await self._end_operation(operation, is_cancelled=True, reason="the topic was deleted")
             return ""
         if is_resize and replication_factor.moves_left(image, operation):
             why = "the remaining partitions lack live nodes or in-sync replicas, or are being moved"
-            awaited = replication_factor.find_awaited_nodes(image, operation, self._in_sync(image))
-            return why + _name_waited_for(awaited)
+            awaited = replication_factor.find_blocking_nodes(image, operation, self._in_sync_by_group(image))
+            return why + _waiting_for_nodes_text(awaited)
         if not is_resize and (waits_for := self._waiting_reason(image, operation)):
             return waits_for
         is_leaving = operation.kind in (OperationKind.DRAIN_NODE, OperationKind.REMOVE_NODE)
         if is_leaving and (waits_for := await self._verify_metadata(image, operation)):
             return f"the metadata: {waits_for}"
-        await self._end(operation)
+        await self._end_operation(operation)
         return ""
 
     async def _begin_moves(self, image: MetadataImage, operation: OperationRecord, moving: int) -> bool:
@@ -395,24 +399,26 @@ class Operations:
         """
         if moving > SMALL_MOVES_AT_ONCE // 2:
             return False
-        next_moves: Callable[[MetadataImage, OperationRecord], list[Event]] = self._balancing.next_moves
+        next_moves: Callable[[MetadataImage, OperationRecord], list[Event]] = self._balancer.next_moves
         if operation.kind is not OperationKind.BALANCE:
             size = await self._partition_sizes(image) if operation.moves > MOVES_AT_ONCE else None
             next_moves = partial(cluster_operations.next_moves, size=size)
             if operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR:
-                next_moves = partial(replication_factor.next_moves, in_sync=self._in_sync(image), size=size)
+                next_moves = partial(replication_factor.next_moves, in_sync=self._in_sync_by_group(image), size=size)
         if not next_moves(image, operation):
             return False
-        self._balancing.note_moves_started(operation, await self._decide(lambda image: next_moves(image, operation)))
+        self._balancer.note_moves_started(
+            operation, await self._commit_change(lambda image: next_moves(image, operation))
+        )
         return True
 
     async def _partition_sizes(self, image: MetadataImage) -> Mapping[GroupId, int]:
         now = self._clock.tick()
         if self._sizes is None or now - self._sizes[0] >= SIZES_VALID_MS:
-            self._sizes = now, (await self._measuring.survey(image)).size
+            self._sizes = now, (await self._load_meter.measure_all_nodes(image)).size
         return self._sizes[1]
 
-    async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
+    async def _advance_move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
         """Advance one partition's replica move by one Raft membership change, and return a description of what the move
         is waiting for.
 
@@ -422,7 +428,7 @@ class Operations:
         before = existing_replicas(partition.replicas)
         after = existing_replicas(partition.replicas_after)
         try:
-            configuration = await self._groups.configuration(partition.group, self._timeout_ms)
+            configuration = await self._groups.configuration(partition.group, self._step_timeout_ms)
         except RaftmqError:
             if down := _missing_voters(image, before) or _missing_voters(image, after):
                 return (
@@ -431,38 +437,38 @@ class Operations:
                 )
             raise
         if not _must_roll_back(image, operation, partition):
-            step = next_step(configuration, after)
+            step = next_membership_step(configuration, after)
             is_final = step.target is not None and step.target.voters == frozenset(after)
-            if is_final and (waits_for := await self._verify_kept(image, operation, partition, configuration)):
+            if is_final and (waits_for := await self._verify_kept_replicas(image, operation, partition, configuration)):
                 return waits_for
         elif set(after) < set(before) and configuration.membership.voters != frozenset(after):
-            step = self._fence(operation, partition, configuration)
+            step = self._removal_rollback_step(operation, partition, configuration)
         else:
             step = rollback_step(configuration, before, after)
         if step.target is not None:
-            self._stepped = True
-            if step.target.voters != configuration.membership.voters and not await self._is_wanted(
+            self._has_made_progress = True
+            if step.target.voters != configuration.membership.voters and not await self._is_move_still_wanted(
                 operation, partition
             ):
                 return "the move has changed"
-            await self._groups.change(partition.group, configuration.index, step.target, self._timeout_ms)
+            await self._groups.change(partition.group, configuration.index, step.target, self._step_timeout_ms)
             return "the group's membership is changing"
         if not step.arrived:
             return step.waits
-        self._stepped = True
+        self._has_made_progress = True
         has_moved = configuration.membership.voters == frozenset(after)
-        await self._decide(
+        await self._commit_change(
             lambda image: _move_outcome_events(image, operation, partition, has_moved, self._clock.wall_ms())
         )
-        self._outdated.pop((operation.id, partition.group), None)
+        self._outdated_config_indexes.pop((operation.id, partition.group), None)
         return ""
 
-    async def _verify_kept(
+    async def _verify_kept_replicas(
         self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration
     ) -> str:
         """Return what a move waits for before it may remove replicas, or "". A lost disk holds no copy to protect."""
-        before = set(filter(image.admits, partition.replicas))
-        after = set(filter(image.admits, partition.replicas_after))
+        before = set(filter(image.is_member_or_joining, partition.replicas))
+        after = set(filter(image.is_member_or_joining, partition.replicas_after))
         if before <= after:
             return ""
         return await self._kept_copies.verify(
@@ -473,24 +479,30 @@ class Operations:
             after,
             is_reduced=len(after) < len(before),
             added=after - before,
-            timeout_ms=self._timeout_ms,
+            timeout_ms=self._step_timeout_ms,
         )
 
     async def _verify_metadata(self, image: MetadataImage, operation: OperationRecord) -> str:
         """Return what a drain or removal waits for before the operator may empty the node's disk, or ""."""
-        configuration = await self._groups.configuration(CONTROLLER_GROUP, self._timeout_ms)
-        voters = set(filter(image.admits, configuration.membership.voters))
+        configuration = await self._groups.configuration(CONTROLLER_GROUP, self._step_timeout_ms)
+        voters = set(filter(image.is_member_or_joining, configuration.membership.voters))
         return await self._kept_copies.verify(
-            image, operation.id, CONTROLLER_GROUP, configuration, voters, is_reduced=False, timeout_ms=self._timeout_ms
+            image,
+            operation.id,
+            CONTROLLER_GROUP,
+            configuration,
+            voters,
+            is_reduced=False,
+            timeout_ms=self._step_timeout_ms,
         )
 
-    async def _is_wanted(self, operation: OperationRecord, partition: PartitionRecord) -> bool:
+    async def _is_move_still_wanted(self, operation: OperationRecord, partition: PartitionRecord) -> bool:
         """Return whether the newest metadata still wants this move to go on. Call it after reading the configuration.
 
         The configuration then belongs to this move, even if this process was paused for long. Otherwise a stale command
         could remove the voters that a later move has added.
         """
-        await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
+        await self._replicas.barrier(CONTROLLER_GROUP, self._step_timeout_ms)
         image = self._controller.image
         topic_and_partition = image.partition(partition.group)
         current = image.operations.get(operation.id)
@@ -499,7 +511,7 @@ class Operations:
         is_shrinking = set(existing_replicas(partition.replicas_after)) < set(partition.replicas)
         return not (is_shrinking and _must_roll_back(image, current, partition))
 
-    def _fence(
+    def _removal_rollback_step(
         self, operation: OperationRecord, partition: PartitionRecord, configuration: Configuration
     ) -> MembershipStep:
         """Return the next step in rolling back a move that only removes replicas, and has not removed them yet.
@@ -508,8 +520,8 @@ class Operations:
         again makes the group's leader reject it.
         """
         if not configuration.is_settled:
-            return _wait_for_commit(configuration)
-        outdated = self._outdated.setdefault((operation.id, partition.group), configuration.index)
+            return _wait_for_commit_step(configuration)
+        outdated = self._outdated_config_indexes.setdefault((operation.id, partition.group), configuration.index)
         return (
             MembershipStep(arrived=True)
             if configuration.index > outdated
@@ -538,19 +550,19 @@ class Operations:
         for other in image.running_operations():  # the repairs of a host's processes were started together
             if other.kind is operation.kind and other.node != node and host_of(image, other.node) == node:
                 return f"operation {other.id} is in progress for process {other.node}"
-        stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
+        stale = {replica for replica in members.all if replica.node == node and not image.is_member_or_joining(replica)}
         if is_non_member:
             return f"node {node} has not caught up with the metadata yet"
         return waits or ("removing the old disk from the controller's group" if stale else "")
 
-    async def _end(self, operation: OperationRecord, *, is_cancelled: bool = False, reason: str = "") -> None:
-        self._stepped = True
+    async def _end_operation(self, operation: OperationRecord, *, is_cancelled: bool = False, reason: str = "") -> None:
+        self._has_made_progress = True
         wall_ms = self._clock.wall_ms()
 
         def end(image: MetadataImage) -> Sequence[Event]:
             explain = cluster_operations.cancellation_message if is_cancelled else cluster_operations.completion_hint
             why = reason or explain(image, operation)
-            preferences = [] if is_cancelled else self._balancing.preferred_leader_events(image, operation)
+            preferences = [] if is_cancelled else self._balancer.preferred_leader_events(image, operation)
             ended = cluster_operations.end_operation(
                 image, operation.id, wall_ms, is_cancelled=is_cancelled, reason=why
             )
@@ -559,24 +571,24 @@ class Operations:
                 ended += replication_factor.grow_internal_topics(image, factor, wall_ms)
             return [*preferences, *ended]
 
-        await self._decide(end)
-        self._balancing.forget(operation.id)
+        await self._commit_change(end)
+        self._balancer.forget(operation.id)
         state = "CANCELLED" if is_cancelled else "DONE"
         _log.info("operation is over", operation=operation.id, kind=operation.kind.name, state=state)
 
-    async def _decide(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> Sequence[Event]:
-        self._stepped = True
-        return await self._controller.decide(decide, self._timeout_ms)
+    async def _commit_change(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> Sequence[Event]:
+        self._has_made_progress = True
+        return await self._controller.decide(decide, self._step_timeout_ms)
 
 
 @frozen
 class DryRunOperation(OperationRecord):
     """The result of a dry run: a cluster operation that was validated but not started."""
 
-    outlook: Outlook | None = None
+    outlook: MoveEstimate | None = None
 
 
-def _to_dry_run(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
+def _to_dry_run(operation: OperationRecord, foreseen: MoveEstimate) -> DryRunOperation:
     return DryRunOperation(
         **{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen
     )
@@ -603,7 +615,7 @@ def _must_roll_back(image: MetadataImage, operation: OperationRecord, partition:
     """
     added = [replica for replica in partition.replicas_after if replica not in partition.replicas]
     needed = added or existing_replicas(partition.replicas_after)
-    if operation.state is OperationState.CANCELLING or not all(map(image.admits, needed)):
+    if operation.state is OperationState.CANCELLING or not all(map(image.is_member_or_joining, needed)):
         return True
     nodes = filter(None, (image.nodes.get(replica.node) for replica in added))
     is_free = operation.kind in (OperationKind.BALANCE, OperationKind.CHANGE_REPLICATION_FACTOR)
@@ -652,25 +664,27 @@ class MembershipStep:
     waits: str = ""
 
 
-def _name_waited_for(nodes: Sequence[NodeId]) -> str:
+def _waiting_for_nodes_text(nodes: Sequence[NodeId]) -> str:
     return f": waiting for node {format_nodes(nodes)}" if nodes else ""
 
 
-def _name_late(configuration: Configuration, replicas: Iterable[ReplicaId]) -> str:
-    return _name_waited_for(sorted({replica.node for replica in replicas if replica not in configuration.caught_up}))
+def _lagging_replicas_text(configuration: Configuration, replicas: Iterable[ReplicaId]) -> str:
+    return _waiting_for_nodes_text(
+        sorted({replica.node for replica in replicas if replica not in configuration.caught_up})
+    )
 
 
-def _wait_for_commit(configuration: Configuration) -> MembershipStep:
-    late = _name_late(configuration, configuration.membership.all_voters)
+def _wait_for_commit_step(configuration: Configuration) -> MembershipStep:
+    late = _lagging_replicas_text(configuration, configuration.membership.all_voters)
     return MembershipStep(waits=f"a change of the group's membership is being committed{late}")
 
 
-def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> MembershipStep:
+def next_membership_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> MembershipStep:
     """Return the next Raft membership change that leads to a configuration with exactly the voters `wanted` and no
     learners, or what to wait for first.
     """
     if not configuration.is_settled:
-        return _wait_for_commit(configuration)
+        return _wait_for_commit_step(configuration)
     goal = frozenset(wanted)
     now = configuration.membership
     newcomers = goal - now.voters
@@ -680,7 +694,9 @@ def next_step(configuration: Configuration, wanted: Collection[ReplicaId]) -> Me
         behind = configuration.last_index - configuration.match_index.get(late[0], 0)
         return MembershipStep(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
     if len(goal) < len(now.voters) and len(goal.intersection(configuration.caught_up)) < majority(len(goal)):
-        return MembershipStep(waits=f"too few of the replicas that stay are in sync{_name_late(configuration, goal)}")
+        return MembershipStep(
+            waits=f"too few of the replicas that stay are in sync{_lagging_replicas_text(configuration, goal)}"
+        )
     if now.voters != goal or now.learners:
         return MembershipStep(Membership(goal))
     return MembershipStep(arrived=True)
@@ -696,11 +712,11 @@ def rollback_step(
     left to ``VoterRestorer``.
     """
     if not configuration.is_settled:
-        return _wait_for_commit(configuration)
+        return _wait_for_commit_step(configuration)
     voters = configuration.membership.voters
     if voters <= frozenset(before) and voters != frozenset(after):
-        return next_step(configuration, voters)
-    return next_step(configuration, after)
+        return next_membership_step(configuration, voters)
+    return next_membership_step(configuration, after)
 
 
 REFILL_INTERVAL_S = 0.5
@@ -716,20 +732,24 @@ class VoterRestorer:
         self._controller = controller
         self._replicas = replicas
         self._groups = groups
-        self._looked_at: MetadataImage | None = None
-        self._vacant: dict[GroupId, PartitionRecord] = {}
-        """The partitions in `_looked_at` that have lost replicas and not yet replaced them."""
-        self._short: dict[GroupId, PartitionRecord] = {}
-        """The partitions in `_vacant` whose other replicas may not be voters yet."""
+        self._last_seen_image: MetadataImage | None = None
+        self._partitions_missing_replicas: dict[GroupId, PartitionRecord] = {}
+        """The partitions in `_last_seen_image` that have lost replicas and not yet replaced them."""
+        self._partitions_missing_voters: dict[GroupId, PartitionRecord] = {}
+        """The partitions in `_partitions_missing_replicas` whose other replicas may not be voters yet."""
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(REFILL_INTERVAL_S)
             if not self._replicas.leads(CONTROLLER_GROUP):
-                self._looked_at = None
+                self._last_seen_image = None
                 await self._controller.change()
                 continue
-            if self._controller.image is self._looked_at and not self._short and not self._sole_voter_partitions():
+            if (
+                self._controller.image is self._last_seen_image
+                and not self._partitions_missing_voters
+                and not self._sole_voter_partitions()
+            ):
                 await self._controller.change()
                 continue
             try:
@@ -739,10 +759,10 @@ class VoterRestorer:
 
     async def _run_round(self) -> None:
         image = self._controller.image
-        if image is not self._looked_at:
+        if image is not self._last_seen_image:
             self._on_metadata_changed(image)
-        self._short.update(self._sole_voter_partitions())
-        if not self._short:
+        self._partitions_missing_voters.update(self._sole_voter_partitions())
+        if not self._partitions_missing_voters:
             return
         # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
         # configuration before each step.
@@ -750,7 +770,10 @@ class VoterRestorer:
         if self._controller.image is not image:
             return
         await asyncio.gather(
-            *(self._restore_voters(partition) for _, partition in sorted(self._short.items())[:AT_ONCE])
+            *(
+                self._restore_voters(partition)
+                for _, partition in sorted(self._partitions_missing_voters.items())[:AT_ONCE]
+            )
         )
 
     def _sole_voter_partitions(self) -> dict[GroupId, PartitionRecord]:
@@ -775,21 +798,23 @@ class VoterRestorer:
 
         Only changed topics are examined.
         """
-        if self._looked_at is None:
-            self._vacant = {}
-        for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):
+        if self._last_seen_image is None:
+            self._partitions_missing_replicas = {}
+        for old, new in differences(
+            {} if self._last_seen_image is None else self._last_seen_image.topics, image.topics
+        ):
             for partition in () if old is None else old.partitions:
-                self._vacant.pop(partition.group, None)
+                self._partitions_missing_replicas.pop(partition.group, None)
             for partition in () if new is None else new.partitions:
                 if partition.move is None and 0 < len(existing_replicas(partition.replicas)) < len(partition.replicas):
-                    self._vacant[partition.group] = partition
-        self._short = dict(self._vacant)
-        self._looked_at = image
+                    self._partitions_missing_replicas[partition.group] = partition
+        self._partitions_missing_voters = dict(self._partitions_missing_replicas)
+        self._last_seen_image = image
 
     async def _restore_voters(self, partition: PartitionRecord) -> None:
         try:
             configuration = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
-            step = next_step(configuration, existing_replicas(partition.replicas))
+            step = next_membership_step(configuration, existing_replicas(partition.replicas))
             # Fewer voters could only be the goal of outdated metadata.
             if step.target is not None and not step.target.voters < configuration.membership.voters:
                 await self._groups.change(partition.group, configuration.index, step.target, CALL_TIMEOUT_MS)
@@ -797,4 +822,4 @@ class VoterRestorer:
             _log.info("a recovered partition waits", group=partition.group, reason=error.message)
         else:
             if step.arrived:
-                self._short.pop(partition.group, None)
+                self._partitions_missing_voters.pop(partition.group, None)

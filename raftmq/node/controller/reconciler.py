@@ -17,7 +17,7 @@ from raftmq.core.metadata.streams import retention_of
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.node.partition.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.manager import ReplicaManager
 
@@ -33,12 +33,12 @@ def retention(topic: TopicRecord) -> Retention | None:
     return Retention(age_ms, size) if age_ms or size or moves_start else None
 
 
-def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
+def compaction(topic: TopicRecord, cluster_version: int) -> CompactionSettings | None:
     """Return the log compaction settings of `topic`, or None if it is not compacted."""
     settings = topic.settings
     if not settings.compacts:
         return None
-    return Compaction(
+    return CompactionSettings(
         settings.delete_retention_ms,
         settings.min_compaction_lag_ms,
         settings.max_compaction_lag_ms,
@@ -70,14 +70,14 @@ class ReplayProgress:
     def __init__(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
         group = replicas.group(CONTROLLER_GROUP)
-        self._began_at = LogIndex(0) if group is None else group.node.last_index
+        self._last_index_at_start = LogIndex(0) if group is None else group.node.last_index
         self._commit_at_start: LogIndex | None = None
         """The commit index when a leader first sent a message to this process, or when this process first led."""
-        self._committed_before = LogIndex(0) if group is None else group.node.commit_index
+        self._commit_before_restart = LogIndex(0) if group is None else group.node.commit_index
         """The commit index that this node knew when the previous process ended."""
-        self._has_read = False
+        self._has_replayed_log = False
         self._was_current = False
-        self._began_in = None if group is None else group.node.term_at(group.node.last_index)
+        self._last_term_at_start = None if group is None else group.node.term_at(group.node.last_index)
 
     def is_current(self) -> bool:
         replica = self._replicas.group(CONTROLLER_GROUP)
@@ -93,19 +93,19 @@ class ReplayProgress:
             self._commit_at_start is not None
             and applied >= self._commit_at_start
             and term == replica.node.term
-            and (applied >= self._began_at or term != self._began_in)
+            and (applied >= self._last_index_at_start or term != self._last_term_at_start)
         )
         self._was_current = self._was_current or is_current
         return is_current
 
-    def has_read(self) -> bool:
+    def has_replayed_log(self) -> bool:
         """Return whether this node has applied every metadata entry that it knew to be committed before its last
         restart.
         """
-        if not self._has_read:
+        if not self._has_replayed_log:
             replica = self._replicas.group(CONTROLLER_GROUP)
-            self._has_read = replica is None or replica.machine.applied_index >= self._committed_before
-        return self._has_read
+            self._has_replayed_log = replica is None or replica.machine.applied_index >= self._commit_before_restart
+        return self._has_replayed_log
 
     def was_current(self) -> bool:
         """Return whether the local metadata has been up to date at least once since the process started.
@@ -136,14 +136,14 @@ class Reconciler:
     def __init__(self, replicas: ReplicaManager, maintenance: LogMaintenance, is_current: Callable[[], bool]) -> None:
         self._replicas = replicas
         self._maintenance = maintenance
-        self._is_current = is_current
-        self._done: MetadataImage | None = None
-        self._newest: MetadataImage | None = None
-        self._missing: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
-        """The partitions in `_newest` whose local replicas are still to be created, in order."""
+        self._is_metadata_current = is_current
+        self._reconciled_image: MetadataImage | None = None
+        self._newest_image: MetadataImage | None = None
+        self._replicas_to_create: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
+        """The partitions in `_newest_image` whose local replicas are still to be created, in order."""
         self._batch_timer: asyncio.TimerHandle | None = None
         """The timer that creates the next batch of replicas."""
-        self._new_from: GroupId | None = None
+        self._first_new_group: GroupId | None = None
         """Groups from this number on were created after this process had a current image."""
 
     def reconcile(self, image: MetadataImage) -> None:
@@ -151,15 +151,15 @@ class Reconciler:
 
         This is idempotent, and must be called whenever the metadata group has made progress on this node.
         """
-        if image is self._done or not self._is_current():
+        if image is self._reconciled_image or not self._is_metadata_current():
             return
-        if image is not self._newest:
-            before = self._newest
-            self._newest = image
-            self._compare(image, self._changed_groups(before, image))
-        pause_s = self._create_some(image)
-        if not self._missing:
-            self._done = image
+        if image is not self._newest_image:
+            before = self._newest_image
+            self._newest_image = image
+            self._reconcile_groups(image, self._changed_groups(before, image))
+        pause_s = self._create_replica_batch(image)
+        if not self._replicas_to_create:
+            self._reconciled_image = image
         elif self._batch_timer is None:
             self._batch_timer = asyncio.get_running_loop().call_later(pause_s, self._resume_creating)
 
@@ -172,18 +172,18 @@ class Reconciler:
         names = None if before is None else tracked_changed_keys(before.topics, image.topics)
         replicas = self._replicas
         if before is None or names is None or before.cluster_version != image.cluster_version:
-            local_groups = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
+            local_groups = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._replicas_to_create)
             return sorted({*image.groups, *local_groups} - {CONTROLLER_GROUP})
         changed = [_changed_partitions(before.topics.get(name), image.topics.get(name)) for name in names]
         new = map(GroupId, range(before.next_group_id, image.next_group_id))
         return sorted({*new, *(partition.group for partitions in changed for partition in partitions)})
 
-    def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
+    def _reconcile_groups(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
         """Reconcile the local replicas of these Raft groups with the metadata: queue missing ones for creation, remove
         deleted ones, and apply topic settings to the others.
         """
-        if self._new_from is None:
-            self._new_from = image.next_group_id
+        if self._first_new_group is None:
+            self._first_new_group = image.next_group_id
         replicas = self._replicas
         deleted = list[GroupId]()
         for group_id in group_ids:
@@ -197,11 +197,11 @@ class Reconciler:
                 compacts = compaction(topic, image.cluster_version)
                 self._maintenance.apply_to(group_id, retention(topic), _deduplication_window(topic), compacts)
                 if not runs:
-                    self._missing[group_id] = topic_and_partition
+                    self._replicas_to_create[group_id] = topic_and_partition
                 continue
-            self._missing.pop(group_id, None)
+            self._replicas_to_create.pop(group_id, None)
             self._maintenance.clear_settings(group_id)
-            if _is_gone(group_id, image):
+            if _should_delete_replica(group_id, image):
                 if runs:
                     _log.info("removing replica", group=group_id)
                     replicas.drop(group_id, lives_on=topic_and_partition is not None)
@@ -209,7 +209,7 @@ class Reconciler:
                     deleted.append(group_id)
         replicas.forget(deleted)
 
-    def _create_some(self, image: MetadataImage) -> float:
+    def _create_replica_batch(self, image: MetadataImage) -> float:
         """Create pending replicas for one short time slice, and return how many seconds to pause before the next.
 
         The pause is as long as the slice took, and longer if the node is already late with other work.
@@ -217,9 +217,9 @@ class Reconciler:
         now = asyncio.get_running_loop().time
         began = now()
         created = list[GroupId]()
-        while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
-            topic, partition = self._missing.pop(next(iter(self._missing)))
-            self._create(image, topic, partition)
+        while self._replicas_to_create and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
+            topic, partition = self._replicas_to_create.pop(next(iter(self._replicas_to_create)))
+            self._create_replica(image, topic, partition)
             created.append(partition.group)
         if created:
             _log.info("created replicas", count=len(created), first=created[0], last=created[-1])
@@ -228,10 +228,10 @@ class Reconciler:
     def _resume_creating(self) -> None:
         """Resume creating replicas after a pause, using the newest metadata."""
         self._batch_timer = None
-        if self._newest is not None:
-            self.reconcile(self._newest)
+        if self._newest_image is not None:
+            self.reconcile(self._newest_image)
 
-    def _create(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
+    def _create_replica(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
         """Create the local replica of a partition.
 
         Assignments name both a node and a store, so the replica is always meant for this node's current disk.
@@ -240,14 +240,14 @@ class Reconciler:
         no configuration until the leader sends it the log.
         """
         me = self._replicas.me
-        assert self._new_from is not None
+        assert self._first_new_group is not None
         is_first = partition.moves == 0 and me in partition.replicas
         first_leader = self._first_leader(image, partition)
         self._replicas.create(
             partition.group,
             Membership(frozenset(partition.replicas if is_first else ())),
             eager=is_first and first_leader == me,
-            is_new=partition.group >= self._new_from,
+            is_new=partition.group >= self._first_new_group,
             kind=topic.kind,
         )
         if is_first and first_leader != me:
@@ -273,7 +273,7 @@ def _changed_partitions(old: TopicRecord | None, new: TopicRecord | None) -> Ite
     return compress(new.partitions, map(is_not, old.partitions, new.partitions))
 
 
-def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:
+def _should_delete_replica(group_id: GroupId, image: MetadataImage) -> bool:
     """Return whether to delete the local replica of a Raft group that the metadata does not assign to this node.
 
     If `image` has not allocated the group's number yet, the group did not come from this node's metadata. It is then

@@ -27,7 +27,7 @@ from google.protobuf.empty_pb2 import Empty
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.metadata.cluster_operations import is_given_up, remove_lost_disks
+from raftmq.core.metadata.cluster_operations import is_declared_lost, remove_lost_disks
 from raftmq.core.metadata.image import existing_replicas
 from raftmq.core.raft.forced_reconfiguration import next_era
 from raftmq.core.raft.membership import majority, voter_sets
@@ -36,7 +36,7 @@ from raftmq.core.records.raft_membership_codec import membership_from_proto, mem
 from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.background_tasks import BackgroundTasks
-from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, identify_request
+from raftmq.node.controller.cluster_bootstrap import Identify, identify_peers, identify_request
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
@@ -44,7 +44,9 @@ from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.recovery import SurvivingReplica
 
 
-def held_to_proto(replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaId]) -> peer_pb2.SurveyReplicasResponse:
+def survey_to_proto(
+    replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaId]
+) -> peer_pb2.SurveyReplicasResponse:
     response = peer_pb2.SurveyReplicasResponse(heard=to_fields(tuple(heard)))
     for replica in replicas:
         fields = to_fields(replica)
@@ -54,7 +56,7 @@ def held_to_proto(replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaI
     return response
 
 
-def held_from_proto(
+def survey_from_proto(
     message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId
 ) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
     """Decode a node's report for quorum recovery. Return the replicas that survive on the node's `disk`, and the peers
@@ -65,16 +67,16 @@ def held_from_proto(
         has_voters = replica.HasField("membership")
         membership = membership_from_proto(replica.membership) if has_voters else Membership(frozenset())
         replicas.append(from_message(SurvivingReplica, replica, replica=disk, membership=membership))
-    return replicas, _replicas_from(message.heard)
+    return replicas, _replica_ids_from_proto(message.heard)
 
 
-def _replicas_from(messages: Iterable[peer_pb2.ReplicaId]) -> list[ReplicaId]:
+def _replica_ids_from_proto(messages: Iterable[peer_pb2.ReplicaId]) -> list[ReplicaId]:
     return [from_message(ReplicaId, message) for message in messages]
 
 
-def terms_from(messages: Iterable[peer_pb2.GroupTerm]) -> dict[GroupId, tuple[Term, frozenset[ReplicaId]]]:
+def group_terms_from_proto(messages: Iterable[peer_pb2.GroupTerm]) -> dict[GroupId, tuple[Term, frozenset[ReplicaId]]]:
     return {
-        GroupId(message.group): (Term(message.term), frozenset(_replicas_from(message.learners)))
+        GroupId(message.group): (Term(message.term), frozenset(_replica_ids_from_proto(message.learners)))
         for message in messages
     }
 
@@ -129,7 +131,7 @@ def make_plan(
             candidates.append(_recreate_group(group, replicas, nodes, terms.get(group, Term(0))))
     lost = [item for item in candidates if item is not None]
     given_up = tuple(sorted({member for group in lost for member in group.gone}))
-    return QuorumRecoveryPlan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
+    return QuorumRecoveryPlan(_plan_id(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
 
 
 def _recreate_group(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> LostGroup:
@@ -146,7 +148,7 @@ def _describe_lost_group(replicas: Sequence[SurvivingReplica], nodes: Collection
     readable = [state for state in replicas if state.reads and state.replica in state.membership.all]
     if not readable:
         return None
-    best = max(readable, key=_completeness)
+    best = max(readable, key=_log_completeness_key)
     present = {state.replica for state in readable}
     if any(state.leads for state in readable) and _is_majority(best.membership, present):
         return None
@@ -160,7 +162,7 @@ def _describe_lost_group(replicas: Sequence[SurvivingReplica], nodes: Collection
     return LostGroup(best.group, best, tuple(sorted(left)), gone, term, damaged=tuple(damaged))
 
 
-def _completeness(survivor: SurvivingReplica) -> tuple[int, int, bool, int]:
+def _log_completeness_key(survivor: SurvivingReplica) -> tuple[int, int, bool, int]:
     """Return the sort key of a replica: its last term, then its last index, as in ``raft.forced_reconfiguration``.
 
     Between equal logs, a voter comes first because it can lead at once, and then the lowest node id.
@@ -172,7 +174,7 @@ def _is_majority(membership: Membership, present: Collection[ReplicaId]) -> bool
     return all(len(voters & set(present)) >= majority(len(voters)) for voters in voter_sets(membership))
 
 
-def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
+def _plan_id(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
     """Return the id of a recovery plan: a hash of everything that an operator reviews before approving it."""
     summary = [
         (
@@ -219,7 +221,7 @@ class ReplicaSurvey:
     theirs."""
 
 
-class Recovery:
+class QuorumRecovery:
     """Recovers Raft groups that have permanently lost their quorum. It plans and coordinates a recovery, and handles
     the recovery requests of other nodes.
 
@@ -243,7 +245,7 @@ class Recovery:
         self.trouble = ""
         """An error message if a recovery has abandoned this node's disk, and otherwise empty. The replicas of an
         abandoned disk no longer take part in their groups."""
-        self._stop_deletion = stop_deletion
+        self._stop_object_deletion = stop_deletion
         """Stops the deletion of tiered storage's objects, which a majority that still runs may need."""
         self._controller = controller
         self._replicas = replicas
@@ -252,9 +254,9 @@ class Recovery:
         self._addresses = addresses
         self._clock = clock
         self._heard_within_ms = heard_within_ms
-        self._driving = asyncio.Lock()
-        self._notified: dict[ReplicaId, int] = {}
-        self._notifying = BackgroundTasks("notify-given-up")
+        self._recovery_lock = asyncio.Lock()
+        self._notified_at_by_disk: dict[ReplicaId, int] = {}
+        self._notification_tasks = BackgroundTasks("notify-given-up")
         self.peer_methods = PeerMethods.merge(
             SURVEY.handled_by(self._handle_survey),
             STAND_BACK.handled_by(self._handle_stand_back),
@@ -278,7 +280,7 @@ class Recovery:
         """
         if self.trouble:
             raise PreconditionFailed(self.trouble)
-        survey = await self._survey()
+        survey = await self._survey_nodes()
         informed = [
             survivor.replica.node
             for survivor in survey.held
@@ -301,10 +303,10 @@ class Recovery:
                 )
         return plan, survey
 
-    async def _survey(self) -> ReplicaSurvey:
+    async def _survey_nodes(self) -> ReplicaSurvey:
         addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
         request = identify_request(self._controller.cluster_name, self._me)
-        answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
+        answers = await identify_peers(addresses, self._identify, request, IDENTIFY_WITHIN_S)
         present = [self._me]
         replaced = set[NodeId]()
         for node, answer in answers.items():
@@ -332,7 +334,7 @@ class Recovery:
 
     async def _survey_disk(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
         try:
-            answer = await self._ask(disk.node, SURVEY, Empty())
+            answer = await self._call_node(disk.node, SURVEY, Empty())
         except Unimplemented:
             raise PreconditionFailed(
                 f"node {disk.node} runs a version of raftmq that does not support recovery: upgrade it first"
@@ -341,13 +343,13 @@ class Recovery:
             raise NotReady(
                 f"node {disk.node} is running, but cannot report its replicas ({error.message}): try again"
             ) from None
-        return held_from_proto(answer, disk)
+        return survey_from_proto(answer, disk)
 
     # -- execution ---------------------------------------------------------------------------------------------------
 
     async def execute_plan(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
         """Carry out the plan with this id. Raises PreconditionFailed if planning now gives a different plan."""
-        async with self._driving:
+        async with self._recovery_lock:
             plan, survey = await self.plan()
             if plan.id != plan_id:
                 raise PreconditionFailed(
@@ -381,9 +383,9 @@ class Recovery:
                 peer_pb2.GroupTerm(group=group.group, term=terms[group.group], learners=to_fields(learners))
             )
         back = {node: peer_pb2.StandBackRequest(groups=asked) for node, asked in sorted(standing_back.items())}
-        await asyncio.gather(*(self._ask(node, STAND_BACK, request) for node, request in back.items()))
+        await asyncio.gather(*(self._call_node(node, STAND_BACK, request) for node, request in back.items()))
         alone = {node: peer_pb2.LeadAloneRequest(groups=asked) for node, asked in sorted(leading_alone.items())}
-        await asyncio.gather(*(self._ask(node, LEAD_ALONE, request) for node, request in alone.items()))
+        await asyncio.gather(*(self._call_node(node, LEAD_ALONE, request) for node, request in alone.items()))
 
     async def _abandon_disks(self, plan: QuorumRecoveryPlan, metadata: Collection[LostGroup]) -> None:
         request = peer_pb2.GiveUpRequest(
@@ -398,9 +400,9 @@ class Recovery:
         node = next((group.best.replica.node for group in metadata), None if leader is None else leader[0])
         if node is None:
             raise NoLeader("the controller has no leader now: try again")
-        await self._ask(node, GIVE_UP, request)
+        await self._call_node(node, GIVE_UP, request)
 
-    async def _ask(self, node: NodeId, method: PeerMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _call_node(self, node: NodeId, method: PeerMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
         send = self.peer_methods.call if node == self._me.node else partial(self._forward, node)
         return await method.call(send, request, CALL_TIMEOUT_MS)
 
@@ -416,16 +418,16 @@ class Recovery:
             for node in heartbeats.nodes
             if heartbeats.silence_ms(node, now) < self._heard_within_ms
         ]
-        return held_to_proto(held, heard)
+        return survey_to_proto(held, heard)
 
     async def _handle_stand_back(
         self, request: peer_pb2.StandBackRequest, timeout_ms: int
     ) -> peer_pb2.RecoveryStepResponse:
-        if self._stop_deletion is not None:
-            await self._stop_deletion()
+        if self._stop_object_deletion is not None:
+            await self._stop_object_deletion()
         replicas = self._replicas
         now = self._clock.tick()
-        terms = terms_from(request.groups)
+        terms = group_terms_from_proto(request.groups)
         back = {group: term for group, (term, _) in terms.items()}
         await self._wait_for_replicas(back, timeout_ms)
         await self._run_until_durable(lambda done: replicas.recovering.prepare_recovery(back, now, done), timeout_ms)
@@ -436,14 +438,14 @@ class Recovery:
     ) -> peer_pb2.RecoveryStepResponse:
         replicas = self._replicas
         now = self._clock.tick()
-        alone = terms_from(request.groups)
+        alone = group_terms_from_proto(request.groups)
         await self._run_until_durable(lambda done: replicas.recovering.become_sole_voter(alone, now, done), timeout_ms)
         _log.warning("leading without a majority", groups=sorted(alone))
         return peer_pb2.RecoveryStepResponse()
 
     async def _handle_give_up(self, request: peer_pb2.GiveUpRequest, timeout_ms: int) -> peer_pb2.RecoveryStepResponse:
-        disks = _replicas_from(request.disks)
-        left = {GroupId(group.group): _replicas_from(group.left) for group in request.groups}
+        disks = _replica_ids_from_proto(request.disks)
+        left = {GroupId(group.group): _replica_ids_from_proto(group.left) for group in request.groups}
         wall_ms = self._clock.wall_ms()
         await self._controller.decide(lambda image: remove_lost_disks(image, disks, left, wall_ms), timeout_ms)
         return peer_pb2.RecoveryStepResponse()
@@ -481,15 +483,15 @@ class Recovery:
         This node notifies that peer, at most once a second.
         """
         disk = ReplicaId(peer.node, peer.store)
-        if not is_given_up(self._controller.image, disk):
+        if not is_declared_lost(self._controller.image, disk):
             return False
         now = self._clock.tick()
-        if now - self._notified.get(disk, -GIVEN_UP_NOTICE_EVERY_MS) >= GIVEN_UP_NOTICE_EVERY_MS:
-            self._notified[disk] = now
-            self._notifying.spawn(self._notify_given_up(disk))
+        if now - self._notified_at_by_disk.get(disk, -GIVEN_UP_NOTICE_EVERY_MS) >= GIVEN_UP_NOTICE_EVERY_MS:
+            self._notified_at_by_disk[disk] = now
+            self._notification_tasks.spawn(self._notify_abandoned_disk(disk))
         return True
 
-    async def _notify_given_up(self, disk: ReplicaId) -> None:
+    async def _notify_abandoned_disk(self, disk: ReplicaId) -> None:
         request = peer_pb2.GivenUpRequest(disk=to_fields(disk))
         try:
             await GIVEN_UP.call(partial(self._forward, disk.node), request, GIVEN_UP_NOTICE_EVERY_MS)

@@ -18,7 +18,7 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 SET_SHARE_GROUP = PeerMethod("raftmq.controller/SetShareGroup", storage_pb2.SetShareGroup, Empty)
 
 
-async def try_set(
+async def compare_and_set_group(
     controller: MetadataAccess,
     expected: ShareGroupSet,
     group: ShareGroupSet,

@@ -107,14 +107,14 @@ class UnusedTopics:
         self._readers = readers
         self._partitions: dict[GroupId, str] = {}
         """The partitions of the topics that have the setting."""
-        self._leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
+        self._last_seen_leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
         """The last seen leaders of these partitions and of the controller."""
-        self._leased: set[GroupId] = set()
-        self._reset_ms = 0
+        self._partitions_with_leases: set[GroupId] = set()
+        self._controller_changed_ms = 0
         """When the controller last changed its leader."""
-        self._not_before_ms: dict[str, int] = {}
+        self._earliest_expiry_ms: dict[str, int] = {}
         """The earliest time at which each topic can expire, according to the other nodes."""
-        self._news = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self.peer_methods = PeerMethods({UNUSED_FOR: self.handle})
 
     # -- local activity ----------------------------------------------------------------------------------------------
@@ -124,32 +124,41 @@ class UnusedTopics:
         for old, _ in changed:
             if old is not None and old.unused_ms:
                 del self._readers.last_ms[old.name]
-                self._not_before_ms.pop(old.name, None)
+                self._earliest_expiry_ms.pop(old.name, None)
                 for partition in old.partitions:
                     del self._partitions[partition.group]
-                    self._leaders.pop(partition.group, None)
-                    self._leased.discard(partition.group)
+                    self._last_seen_leaders.pop(partition.group, None)
+                    self._partitions_with_leases.discard(partition.group)
         for _, new in changed:
             if new is not None and new.unused_ms:
                 self._readers.last_ms[new.name] = _now_ms()
                 self._partitions.update((partition.group, new.name) for partition in new.partitions)
-                self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
-                self._news.set()
+                self._partitions_with_leases.update(
+                    filter(self._has_leases, (partition.group for partition in new.partitions))
+                )
+                self._wake_event.set()
 
     def on_progress(self, replica: Replica) -> None:
         """Record that a local replica has applied entries or changed its leader."""
         if replica.id == CONTROLLER_GROUP:
             if self._has_new_leader(replica.id):
-                self._reset_ms = _now_ms()
-                self._news.set()
+                self._controller_changed_ms = _now_ms()
+                self._wake_event.set()
         elif replica.id in self._partitions:
-            if self._has_new_leader(replica.id) or replica.id in self._leased:
+            if self._has_new_leader(replica.id) or replica.id in self._partitions_with_leases:
                 self._readers.note_use(self._partitions[replica.id])
-            (self._leased.add if self._has_leases(replica.id) else self._leased.discard)(replica.id)
+            (
+                self._partitions_with_leases.add
+                if self._has_leases(replica.id)
+                else self._partitions_with_leases.discard
+            )(replica.id)
 
     def _has_new_leader(self, group_id: GroupId) -> bool:
-        before, self._leaders[group_id] = self._leaders.get(group_id), self._replicas.leader_of(group_id)
-        return before != self._leaders[group_id]
+        before, self._last_seen_leaders[group_id] = (
+            self._last_seen_leaders.get(group_id),
+            self._replicas.leader_of(group_id),
+        )
+        return before != self._last_seen_leaders[group_id]
 
     def _has_leases(self, group_id: GroupId) -> bool:
         replica = self._replicas.group(group_id)
@@ -162,9 +171,9 @@ class UnusedTopics:
         if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
             return 0
         groups = [partition.group for partition in topic.partitions]
-        if any(group in self._leased or self._replicas.leader_of(group) is None for group in groups):
+        if any(group in self._partitions_with_leases or self._replicas.leader_of(group) is None for group in groups):
             return 0
-        return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
+        return _now_ms() - max(self._readers.last_ms[topic.name], self._controller_changed_ms)
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
         """Report the idle time of each requested topic. Raises InvalidArgument."""
@@ -178,7 +187,7 @@ class UnusedTopics:
     async def run(self) -> None:
         """Delete expired topics while this node leads the controller, until cancelled."""
         while True:
-            self._news.clear()
+            self._wake_event.clear()
             due = self._expiry_times() if self._replicas.leads(CONTROLLER_GROUP) else []
             over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
             if over:
@@ -190,14 +199,20 @@ class UnusedTopics:
             else:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(min((at_ms / 1000 for at_ms, _ in due), default=None)):
-                        await self._news.wait()
+                        await self._wake_event.wait()
             await asyncio.sleep(PAUSE_MS / 1000)
 
     def _expiry_times(self) -> list[tuple[int, TopicRecord]]:
         """Return each topic that has `unused_ms` set, with the earliest time at which it can expire."""
         topics = self._controller.image.topics
         return [
-            (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
+            (
+                max(
+                    max(last_ms, self._controller_changed_ms) + _idle_limit_ms(topic),
+                    self._earliest_expiry_ms.get(name, 0),
+                ),
+                topic,
+            )
             for name, last_ms in self._readers.last_ms.items()
             if (topic := topics.get(name)) is not None and topic.unused_ms
         ]
@@ -209,23 +224,23 @@ class UnusedTopics:
         asked_ms = _now_ms()
         request = _pack_numbers([topic.topic_id for topic in topics])
         live_nodes = [node.id.node for node in nodes if not node.fenced]
-        answers = await asyncio.gather(*(self._ask(node, request) for node in live_nodes))
+        answers = await asyncio.gather(*(self._fetch_idle_times(node, request) for node in live_nodes))
         down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
         unused: list[TopicRecord] = []
         for topic, *for_ms in zip(topics, *answers, strict=True):
             leaders = (self._replicas.leader_of(partition.group) for partition in topic.partitions)
             is_led = all(leader is not None and leader[0] in live_nodes for leader in leaders)
-            left_ms = _span_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
+            left_ms = _idle_limit_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
             if left_ms <= 0:
                 unused.append(topic)
             elif topic.name in self._readers.last_ms:
-                self._not_before_ms[topic.name] = asked_ms + left_ms
+                self._earliest_expiry_ms[topic.name] = asked_ms + left_ms
 
         deleted: list[TopicRecord] = []
 
         def delete(image: MetadataImage) -> list[Event]:
             unchanged = (topic for topic in unused if image.topics.get(topic.name) is topic)
-            deleted[:] = [topic for topic in unchanged if self._idle_ms(topic) >= _span_ms(topic)]
+            deleted[:] = [topic for topic in unchanged if self._idle_ms(topic) >= _idle_limit_ms(topic)]
             return [TopicDeleted(topic.topic_id) for topic in deleted]
 
         if unused:
@@ -233,13 +248,13 @@ class UnusedTopics:
         for topic in deleted:
             _log.info("deleted a topic that was not used", topic=topic.name, unused_ms=topic.unused_ms)
 
-    async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
+    async def _fetch_idle_times(self, node: NodeId, request: bytes) -> Sequence[int]:
         if node == self._controller.node_id:
             return _unpack_numbers(await self.handle(request, WITHIN_MS))
         return _unpack_numbers(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
 
 
-def _span_ms(topic: TopicRecord) -> int:
+def _idle_limit_ms(topic: TopicRecord) -> int:
     return max(topic.unused_ms, LEAST_MS)
 
 

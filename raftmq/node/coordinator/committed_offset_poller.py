@@ -3,8 +3,9 @@
     GroupPositions.poll_offsets ──> leader of each partition of __groups ──> lowest committed offset of each partition
           └──> ConsumedPositions.update, once every coordinator has responded at least once
 
-Before it polls, a leader announces what it may remove (``ConsumedPositions.announce``). If this node knows no __groups
-topic, it has the controller create it, because there may be groups that this node has not heard of yet.
+Before it polls, a leader announces what it may remove (``ConsumedPositions.announce_start_offsets``). If this node
+knows no __groups topic, it has the controller create it, because there may be groups that this node has not heard of
+yet.
 
 Only topics that need the result are polled: those with a depth limit, or with a queue group that retains records until
 all groups have read them. If a coordinator does not respond, its last response is used together with the new ones. The
@@ -20,13 +21,18 @@ from typing import Protocol
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
-from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers, consumers_of, merge_progress
+from raftmq.core.consumer_groups.commands import topic_partition_from_proto, topic_partition_to_proto
+from raftmq.core.consumer_groups.retention_offsets import (
+    NOBODY,
+    ConsumerProgress,
+    merge_progress,
+    progress_by_partition,
+)
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage
@@ -58,7 +64,7 @@ class Metadata(Protocol):
 
 
 @frozen
-class _Answer:
+class _PolledOffsets:
     """The committed offsets that one group coordinator reported in the latest poll."""
 
     as_of: Tick
@@ -66,7 +72,7 @@ class _Answer:
     """The log starts that were announced when the request was sent."""
     asked: frozenset[TopicPartition]
     """The partitions that the response covers. It says nothing about the readers of newer partitions."""
-    consumers: Mapping[TopicPartition, Consumers]
+    consumers: Mapping[TopicPartition, ConsumerProgress]
 
 
 class GroupPositions:
@@ -88,15 +94,17 @@ class GroupPositions:
         self._forward = forward
         self._metadata = metadata
         self._clock = clock
-        self._consumed = consumed
-        self._answers: dict[GroupId, _Answer] = {}
-        self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
+        self._consumed_positions = consumed
+        self._responses_by_coordinator: dict[GroupId, _PolledOffsets] = {}
+        self._cached_partitions_to_poll: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
         self.peer_methods = READ_POSITIONS.handled_by(self.handle)
-        self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
+        self._consumed_positions.update(
+            {}, clock.tick(), {}
+        )  # from here on there may be groups that this node has not heard of
 
     async def run(self) -> None:
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             try:
                 await self.poll_offsets()
             except RaftmqError as error:
@@ -110,24 +118,24 @@ class GroupPositions:
             return  # the lists of coordinators and topics may be outdated
         image = self._metadata.image
         as_of = self._clock.tick()
-        if self._wanted_of[0] is not image:
-            self._wanted_of = image, self._partitions_to_poll(image)
-        wanted = self._wanted_of[1]
-        starts = self._consumed.announce(wanted.values(), as_of)
+        if self._cached_partitions_to_poll[0] is not image:
+            self._cached_partitions_to_poll = image, self._partitions_to_poll(image)
+        wanted = self._cached_partitions_to_poll[1]
+        starts = self._consumed_positions.announce_start_offsets(wanted.values(), as_of)
         groups = image.topics.get(GROUPS_TOPIC)
         if wanted and groups is not None:
-            await self._ask_all([partition.group for partition in groups.partitions], wanted, as_of, starts)
+            await self._poll_coordinators([partition.group for partition in groups.partitions], wanted, as_of, starts)
             return
-        self._consumed.update({}, as_of, starts)
+        self._consumed_positions.update({}, as_of, starts)
         if wanted:
             try:
                 await self._metadata.ensure_groups_topic(ASK_WITHIN_MS)
             except NotEnoughReplicas:
                 # The controller leader knows all topics. It has no __groups and cannot create it now, so there are no
                 # consumer groups.
-                self._consumed.update(dict.fromkeys(wanted.values(), NOBODY), as_of, starts)
+                self._consumed_positions.update(dict.fromkeys(wanted.values(), NOBODY), as_of, starts)
 
-    async def _ask_all(
+    async def _poll_coordinators(
         self, coordinators: Sequence[GroupId], wanted: Mapping[TopicPartition, GroupId], as_of: Tick, starts: Starts
     ) -> None:
         """Poll all `coordinators` for committed offsets, and update how far each local partition has been consumed. If
@@ -135,13 +143,13 @@ class GroupPositions:
         """
         topic_ids = sorted({key.topic_id for key in wanted})
         failed: list[RaftmqError] = []
-        results = await gather_results(self._ask(at, topic_ids) for at in coordinators)
+        results = await gather_results(self._poll_coordinator(at, topic_ids) for at in coordinators)
         for at, result in zip(coordinators, results, strict=True):
             if isinstance(result, RaftmqError):
                 failed.append(result)
             else:
-                self._answers[at] = _Answer(as_of, starts, frozenset(wanted), result)
-        answers = [self._answers[at] for at in coordinators if at in self._answers]
+                self._responses_by_coordinator[at] = _PolledOffsets(as_of, starts, frozenset(wanted), result)
+        answers = [self._responses_by_coordinator[at] for at in coordinators if at in self._responses_by_coordinator]
         if len(answers) == len(coordinators):
             consumers = {
                 at: reduce(merge_progress, [answer.consumers.get(key, NOBODY) for answer in answers])
@@ -149,7 +157,7 @@ class GroupPositions:
                 if all(key in answer.asked for answer in answers)
             }
             oldest = min(answers, key=lambda answer: answer.as_of)
-            self._consumed.update(consumers, oldest.as_of, oldest.starts)
+            self._consumed_positions.update(consumers, oldest.as_of, oldest.starts)
         if failed:
             raise failed[0]
 
@@ -167,7 +175,7 @@ class GroupPositions:
             if self._replicas.me in partition.replicas or self._replicas.me in partition.replicas_after
         }
 
-    async def _ask(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, Consumers]:
+    async def _poll_coordinator(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, ConsumerProgress]:
         leader = self._replicas.leader_of(at)
         if leader is None:
             raise NoLeader(f"no leader of Raft group {at} is known")
@@ -177,7 +185,10 @@ class GroupPositions:
         else:
             answer = await READ_POSITIONS.call(partial(self._forward, leader[0]), request, ASK_WITHIN_MS)
         positions = answer.positions
-        return {key_from_proto(position.partition): from_message(Consumers, position) for position in positions}
+        return {
+            topic_partition_from_proto(position.partition): from_message(ConsumerProgress, position)
+            for position in positions
+        }
 
     # -- peer method -----------------------------------------------------------------------------------------------
 
@@ -191,12 +202,12 @@ class GroupPositions:
         if replica is None or not isinstance(replica.machine, GroupsMachine):
             raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
         machine = await self._coordinator.linearizable_state(at, timeout_ms)
-        self._coordinator.expect_followed(at, asked.topic_ids)
+        self._coordinator.expect_topics_up_to_date(at, asked.topic_ids)
         wanted = set(asked.topic_ids)
         topics = self._metadata.image.topics.values()
         names = {topic.topic_id: topic.name for topic in topics if topic.topic_id in wanted}
-        consumers = consumers_of(machine.groups.values(), wanted, names)
+        consumers = progress_by_partition(machine.groups.values(), wanted, names)
         response = groups_pb2.ReadPositionsResponse()
         for key in sorted(consumers):
-            response.positions.add(partition=key_to_proto(key), **to_fields(consumers[key]))
+            response.positions.add(partition=topic_partition_to_proto(key), **to_fields(consumers[key]))
         return response

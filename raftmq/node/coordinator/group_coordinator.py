@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, Term, Tick
@@ -28,7 +28,7 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotReady, RaftmqError, StaleMember, UnknownGroup, UnknownMember
-from raftmq.node.coordinator.new_partition_offsets import begin_added
+from raftmq.node.coordinator.new_partition_offsets import initial_offset_commits
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.node.coordinator.sessions import GRACE_MS, Sessions
 from raftmq.node.io_interfaces import Clock
@@ -73,9 +73,9 @@ class HeartbeatResult:
     """Whether the member owns its whole target assignment, and has nothing to revoke."""
 
 
-def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
+def _encode_changes(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
     command = commands.Changes(tuple(changes))
-    return commands.version_of(command), commands.encode(command)
+    return commands.required_entry_version(command), commands.encode(command)
 
 
 class Coordinator:
@@ -95,23 +95,23 @@ class Coordinator:
         clock: Clock,
         offsets_retention_ms: int = 0,
     ) -> None:
-        self.proposals = Proposals[Change, list[RaftmqError | None] | None](replicas, clock, _encode)
+        self.proposals = Proposals[Change, list[RaftmqError | None] | None](replicas, clock, _encode_changes)
         self.grace_ms = GRACE_MS
         """The extra time that a newly elected coordinator adds to each member's session."""
         self._replicas = replicas
         self._scheduler = scheduler
         self._image = image
-        self._is_current = is_current
+        self._is_metadata_current = is_current
         self._clock = clock
         self._sessions: dict[GroupId, Sessions] = {}
         self._enlistments: dict[GroupId, tuple[Term, Enlistments]] = {}
-        self._changes: dict[tuple[GroupId, str], asyncio.Event] = {}
+        self._change_events: dict[tuple[GroupId, str], asyncio.Event] = {}
         self._offsets_retention_ms = offsets_retention_ms
-        self._next_rest: dict[GroupId, Tick] = {}
-        self._tending: dict[GroupId, asyncio.Task[None]] = {}
-        self._checked: dict[GroupId, tuple[MetadataImage, int]] = {}
+        self._next_empty_group_check: dict[GroupId, Tick] = {}
+        self._maintenance_tasks: dict[GroupId, asyncio.Task[None]] = {}
+        self._last_topic_checks: dict[GroupId, tuple[MetadataImage, int]] = {}
         # The metadata image and the sum of all group epochs when every group last had current topic metadata.
-        self._begun: dict[GroupId, Mapping[str, TopicRecord]] = {}
+        self._topics_with_initial_offsets: dict[GroupId, Mapping[str, TopicRecord]] = {}
         """The topics as of the last check that found no group without an offset in an added partition."""
 
     # -- reads -----------------------------------------------------------------------------------------------------
@@ -138,12 +138,12 @@ class Coordinator:
 
     def led_groups(self) -> list[ConsumerGroup]:
         """Return the consumer groups that this node coordinates, sorted by name."""
-        groups = (group for at in self._led_groups() for group in self.machine(at).groups.values())
+        groups = (group for at in self._led_raft_groups() for group in self.machine(at).groups.values())
         return sorted(groups, key=lambda group: group.name)
 
     def silence_ms(self, at: GroupId, name: str, member_id: str) -> int:
         """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
-        return self._session(at).silence_ms(name, member_id, self._clock.tick())
+        return self._current_sessions(at).silence_ms(name, member_id, self._clock.tick())
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
@@ -151,17 +151,17 @@ class Coordinator:
         """Replicate a change to the consumer group `name` through Raft, and return the result. A change that the
         current state already rules out is rejected without being proposed.
         """
-        self._expect_possible(at, name, change)
+        self._expect_valid_change(at, name, change)
         try:
             return await self.proposals.change(at, name, change, timeout_ms) or []
         finally:
             if not isinstance(change, commands.Commit):
                 self._wake_waiting(at, name)
 
-    def _expect_possible(self, at: GroupId, name: str, change: Change) -> None:
+    def _expect_valid_change(self, at: GroupId, name: str, change: Change) -> None:
         """Reject a change that the group's state rules out, or that would give a share group's name to a new group."""
         machine = self.machine(at)
-        machine.expect_possible(name, change)
+        machine.validate_change(name, change)
         is_new = name not in machine.groups and not isinstance(change, commands.EndTransaction)
         if is_new and share_group(self._image(), name).exists:
             raise InvalidArgument(
@@ -186,23 +186,25 @@ class Coordinator:
             return HeartbeatResult(0, (), {}, heartbeat.member.session_timeout_ms, True)
         change = self._heartbeat_command(at, name, heartbeat)
         if isinstance(change, commands.Join):
-            for other, begun in self._added_partitions(at):
+            for other, begun in self._new_partition_commits(at):
                 if other == name:
                     await self.change(at, name, begun, timeout_ms)
         if change is not None:
             await self.change(at, name, change, timeout_ms)
         member = self._member(at, name, heartbeat)
         deadline = asyncio.get_running_loop().time() + min(wait_ms, member.session_timeout_ms // 3) / 1000
-        self._expect_trusted(at, name, member_id)
-        self._session(at).note_heartbeat(name, member_id, member.session_timeout_ms, self._clock.tick(), current_user())
+        self._expect_live_session(at, name, member_id)
+        self._current_sessions(at).note_heartbeat(
+            name, member_id, member.session_timeout_ms, self._clock.tick(), current_user()
+        )
         while True:
-            result = self._result(at, name, heartbeat)
-            self._expect_trusted(at, name, member_id)
+            result = self._heartbeat_result(at, name, heartbeat)
+            self._expect_live_session(at, name, member_id)
             left_s = deadline - asyncio.get_running_loop().time()
             is_changed = result.epoch != heartbeat.epoch or not heartbeat.owned.issuperset(result.assigned)
             if is_changed or left_s <= 0:
                 return result
-            await self._wait(at, name, left_s)
+            await self._wait_for_group_change(at, name, left_s)
 
     def _heartbeat_command(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
         """Return the command to replicate in response to a member's heartbeat (a join, a new subscription or a
@@ -234,8 +236,8 @@ class Coordinator:
         )
         return commands.ConfirmRevocation(existing_member.member_id, heartbeat.epoch, given_up) if given_up else None
 
-    def _expect_trusted(self, at: GroupId, name: str, member_id: str) -> None:
-        if self._session(at).is_expiring(name, member_id):
+    def _expect_live_session(self, at: GroupId, name: str, member_id: str) -> None:
+        if self._current_sessions(at).is_expiring(name, member_id):
             raise NotReady(
                 "the member's session has expired, and it is being removed from the group: call again shortly",
                 field="member_id",
@@ -248,7 +250,7 @@ class Coordinator:
             raise UnknownMember(f"consumer group {name} has no members", field="member_id")
         return group.member(heartbeat.member.member_id, heartbeat.member.instance_id)
 
-    def _result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
+    def _heartbeat_result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
         member = self._member(at, name, heartbeat)
         group = self.machine(at).groups[name]
         assigned = group.assigned_partitions(member.member_id)
@@ -258,7 +260,7 @@ class Coordinator:
 
     # -- transactions ----------------------------------------------------------------------------------------------
 
-    async def commit_enlisted(
+    async def commit_transactional_offsets(
         self, at: GroupId, name: str, commit: commands.Commit, enlist: Callable[[], Awaitable[None]], timeout_ms: int
     ) -> list[RaftmqError | None]:
         """Commit a consumer group's offsets as part of a transaction, after calling `enlist` to add the group to that
@@ -270,7 +272,7 @@ class Coordinator:
         Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
         enlist again.
         """
-        self._expect_possible(at, name, commit)
+        self._expect_valid_change(at, name, commit)
         enlistments = self._enlistments_of(at)
         enlistment = enlistments.begin(commit.producer_id)
         try:
@@ -309,8 +311,8 @@ class Coordinator:
 
     # -- waiting ---------------------------------------------------------------------------------------------------
 
-    async def _wait(self, at: GroupId, name: str, wait_s: float) -> None:
-        changed = self._changes.setdefault((at, name), asyncio.Event())
+    async def _wait_for_group_change(self, at: GroupId, name: str, wait_s: float) -> None:
+        changed = self._change_events.setdefault((at, name), asyncio.Event())
         try:
             async with asyncio.timeout(wait_s):
                 await changed.wait()
@@ -318,7 +320,7 @@ class Coordinator:
             pass
 
     def _wake_waiting(self, at: GroupId, name: str) -> None:
-        changed = self._changes.pop((at, name), None)
+        changed = self._change_events.pop((at, name), None)
         if changed is not None:
             changed.set()
 
@@ -327,12 +329,12 @@ class Coordinator:
     async def run(self) -> None:
         try:
             while True:
-                await next_turn(INTERVAL_S)
+                await sleep_until_aligned(INTERVAL_S)
                 self.run_maintenance()
-                if not (self._sessions or self._changes or self._tending):
+                if not (self._sessions or self._change_events or self._maintenance_tasks):
                     await self._replicas.wait_until_coordinating(GroupsMachine)
         finally:
-            for task in self._tending.values():
+            for task in self._maintenance_tasks.values():
                 task.cancel()
 
     def run_maintenance(self) -> None:
@@ -342,28 +344,35 @@ class Coordinator:
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
         now = self._clock.tick()
-        led = self._led_groups()
+        led = self._led_raft_groups()
         for at in self._sessions.keys() - set(led):
             del self._sessions[at]
-            self._checked.pop(at, None)
-            self._begun.pop(at, None)
-        for at, name in list(self._changes):
+            self._last_topic_checks.pop(at, None)
+            self._topics_with_initial_offsets.pop(at, None)
+        for at, name in list(self._change_events):
             if at not in led:
                 self._wake_waiting(at, name)
-        for at, task in list(self._tending.items()):
+        for at, task in list(self._maintenance_tasks.items()):
             if task.done():
-                del self._tending[at]
+                del self._maintenance_tasks[at]
                 task.result()
         for at in led:
-            if at not in self._tending and self.machine(at).groups and (due := self._due_commands(at, now)):
-                self._tending[at] = asyncio.create_task(self._propose_due(at, due), name=f"tend-groups-{at}")
+            if at not in self._maintenance_tasks and self.machine(at).groups and (due := self._due_commands(at, now)):
+                self._maintenance_tasks[at] = asyncio.create_task(self._propose_due(at, due), name=f"tend-groups-{at}")
 
     def _due_commands(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         due: list[tuple[str, Change]] = []
-        for name, member_id, why in self._session(at).expired_members(now, self._scheduler.extension_s):
+        for name, member_id, why in self._current_sessions(at).expired_members(
+            now, self._scheduler.timeout_extension_s
+        ):
             _log.info("group member expired", group=name, member=member_id, reason=why)
-            due.append((name, commands.Expire(member_id, why)))
-        return due + self._changed_topics(at) + self._added_partitions(at) + self._empty_group_commands(at, now)
+            due.append((name, commands.ExpireMember(member_id, why)))
+        return (
+            due
+            + self._topic_refresh_commands(at)
+            + self._new_partition_commits(at)
+            + self._empty_group_commands(at, now)
+        )
 
     async def _propose_due(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
         """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
@@ -372,14 +381,14 @@ class Coordinator:
         answers = await gather_results(changes)
         for (name, change), answer in zip(due, answers, strict=True):
             is_decided = not isinstance(answer, RaftmqError) or isinstance(answer, UnknownMember | UnknownGroup)
-            if sessions is not None and isinstance(change, commands.Expire) and is_decided:
+            if sessions is not None and isinstance(change, commands.ExpireMember) and is_decided:
                 sessions.finish_expiry(name, change.member_id)
 
-    def _led_groups(self) -> list[GroupId]:
+    def _led_raft_groups(self) -> list[GroupId]:
         led = self._replicas.led_internal_groups.items()
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
-    def _session(self, at: GroupId) -> Sessions:
+    def _current_sessions(self, at: GroupId) -> Sessions:
         """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
         group = self.proposals.require_leader(at)
         sessions = self._sessions.get(at)
@@ -396,9 +405,9 @@ class Coordinator:
         Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
         empty.
         """
-        if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
+        if now < self._next_empty_group_check.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
             return []
-        self._next_rest[at] = Tick(now + REST_LOOK_MS)
+        self._next_empty_group_check[at] = Tick(now + REST_LOOK_MS)
         machine = self.machine(at)
         retention = self._offsets_retention_ms
         log_tick = self.proposals.require_leader(at).stamp(now, self._clock.wall_ms()).log_tick
@@ -408,39 +417,39 @@ class Coordinator:
                 continue
             if not group.resting_since:
                 due.append((name, commands.MarkEmpty()))
-            elif log_tick - retention >= max(group.resting_since, group.last_committed):
+            elif log_tick - retention >= max(group.resting_since, group.last_commit_tick):
                 due.append((name, commands.ExpireGroup(group.resting_since, log_tick - retention)))
             elif not due and log_tick - machine.log_tick >= TIME_PASSES_MS:
                 due.append((name, commands.MarkEmpty()))
         return due
 
-    def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
+    def expect_topics_up_to_date(self, at: GroupId, topic_ids: Iterable[int]) -> None:
         """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in the Raft group `at`
         have been updated with the current topic metadata.
         """
-        has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
-        if not has_heard or self._changed_topics(at):
+        has_heard = all(map(self._image().has_seen_topic_creation, topic_ids)) and self._is_metadata_current()
+        if not has_heard or self._topic_refresh_commands(at):
             raise NotReady("some consumer groups have not received the topic's metadata yet")
 
-    def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
+    def _new_partition_commits(self, at: GroupId) -> list[tuple[str, Change]]:
         """Return the commits that start consumer groups at offset 0 in partitions that were added to their topics."""
         image = self._image()
-        if self._begun.get(at) is image.topics or not self._is_current():
+        if self._topics_with_initial_offsets.get(at) is image.topics or not self._is_metadata_current():
             return []
-        changes = begin_added(self.machine(at).groups.values(), image)
+        changes = initial_offset_commits(self.machine(at).groups.values(), image)
         if not changes:
-            self._begun[at] = image.topics
+            self._topics_with_initial_offsets[at] = image.topics
         return changes
 
-    def _changed_topics(self, at: GroupId) -> list[tuple[str, Change]]:
+    def _topic_refresh_commands(self, at: GroupId) -> list[tuple[str, Change]]:
         """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
         be stale.
         """
         image = self._image()
         machine = self.machine(at)
         epochs = sum(group.epoch for group in machine.groups.values())
-        checked, checked_epochs = self._checked.get(at, (None, 0))
-        if (checked is image and checked_epochs == epochs) or not self._is_current():
+        checked, checked_epochs = self._last_topic_checks.get(at, (None, 0))
+        if (checked is image and checked_epochs == epochs) or not self._is_metadata_current():
             return []
         changes: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
@@ -452,13 +461,13 @@ class Coordinator:
                 sorted(
                     topic_id
                     for topic_id in topic_ids
-                    if image.has_heard_of(topic_id) and topic_id not in image.topic_names
+                    if image.has_seen_topic_creation(topic_id) and topic_id not in image.topic_names
                 )
             )
             if deleted or {topic.name: topic for topic in facts} != group.facts:
                 changes.append((name, commands.TopicsChanged(facts, deleted)))
         if not changes:
-            self._checked[at] = (image, epochs)
+            self._last_topic_checks[at] = (image, epochs)
         return changes
 
     def _topic_metadata(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
@@ -470,20 +479,20 @@ class Coordinator:
         facts: list[TopicMetadata] = []
         for name in names:
             topic = image.topics.get(name)
-            if name in previous_facts and _is_newer(previous_facts[name], topic, image):
+            if name in previous_facts and _has_newer_topic_metadata(previous_facts[name], topic, image):
                 facts.append(previous_facts[name])
             elif topic is not None and topic.kind is TopicKind.RECORDS:
                 facts.append(_to_topic_metadata(topic, image))
         return tuple(facts)
 
 
-def _is_newer(metadata: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
+def _has_newer_topic_metadata(metadata: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
     """Return whether a consumer group's copy of a topic's metadata (`metadata`) is newer than this node's (`image`): it
     has a later topic id, or more partitions. Topics never shrink.
     """
     if topic is not None and topic.topic_id == metadata.topic_id:
         return metadata.partitions > len(topic.partitions)
-    return not image.has_heard_of(metadata.topic_id)
+    return not image.has_seen_topic_creation(metadata.topic_id)
 
 
 def _to_topic_metadata(topic: TopicRecord, image: MetadataImage) -> TopicMetadata:

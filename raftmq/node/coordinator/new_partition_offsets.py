@@ -1,9 +1,9 @@
 """Sets the start offset of consumer groups in partitions that were added to a topic that they already read.
 
 Groups with gRPC members do not need this module: they know the topic's partitions, and start new ones at the first
-record (``ConsumerGroup.begin_added``). For a group that uses Kafka's classic protocol, or that is empty, the
-coordinator knows only the committed offsets. It commits offset 0 in the added partition, so that a consumer that resets
-to "latest" misses nothing either.
+record (``ConsumerGroup.start_new_partitions_at_zero``). For a group that uses Kafka's classic protocol, or that is
+empty, the coordinator knows only the committed offsets. It commits offset 0 in the added partition, so that a consumer
+that resets to "latest" misses nothing either.
 
 A group predates a partition if one of its offsets is older than the partition. Each commit replaces the offsets, so all
 of them may be slightly newer when the coordinator checks, or after a failover. ``LATE_MS`` allows for that. A group
@@ -22,7 +22,7 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 LATE_MS = 10_000
 
 
-def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
+def initial_offset_commits(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
     """Return commits of offset 0 for the newly added partitions of topics that consumer groups already read, as (group
     name, commit) pairs.
 

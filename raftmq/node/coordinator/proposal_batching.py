@@ -43,7 +43,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         self._replicas = replicas
         self._clock = clock
         self._encode = encode
-        self._waiting: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
+        self._pending_by_group: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
         self._tasks = BackgroundTasks("coordinator-changes")
         self.entries = 0
         """The number of entries proposed so far. `changes` counts the changes in them."""
@@ -71,9 +71,9 @@ class Proposals(Generic[ChangeT, ResultT]):
         loop = asyncio.get_running_loop()
         size = len(self._encode([(name, change)])[1])
         waiting = _PendingProposal[ChangeT, ResultT](name, change, size, loop.create_future())
-        queue = self._waiting.setdefault(at, [])
+        queue = self._pending_by_group.setdefault(at, [])
         if not queue:
-            loop.call_soon(self._propose, at)
+            loop.call_soon(self._propose_pending, at)
         queue.append(waiting)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -84,23 +84,23 @@ class Proposals(Generic[ChangeT, ResultT]):
             raise result
         return result
 
-    def _propose(self, at: GroupId) -> None:
+    def _propose_pending(self, at: GroupId) -> None:
         """Batch the pending changes for the Raft group `at` into log entries, and propose them in order of arrival.
 
         The order is kept because tasks start in order of creation, and each proposes at once.
         """
         part: list[_PendingProposal[ChangeT, ResultT]] = []
         size = 0
-        for waiting in self._waiting.pop(at):
+        for waiting in self._pending_by_group.pop(at):
             if part and size + waiting.size > ENTRY_BYTES_MAX:
-                self._tasks.spawn(self._commit(at, part))
+                self._tasks.spawn(self._commit_batch(at, part))
                 part = []
                 size = 0
             part.append(waiting)
             size += waiting.size
-        self._tasks.spawn(self._commit(at, part))
+        self._tasks.spawn(self._commit_batch(at, part))
 
-    async def _commit(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
+    async def _commit_batch(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
         try:
             group = self.require_leader(at)
             stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())

@@ -46,7 +46,7 @@ class Sessions:
         self._by_member: dict[tuple[str, str], _Session] = {}
         self._expiring: dict[tuple[str, str], str] = {}
         """The members that are expiring, each with the reason."""
-        self._calm: tuple[LogIndex, Tick] | None = None
+        self._no_expiry_before: tuple[LogIndex, Tick] | None = None
         """No session ends before this tick while the applied index stays at this value. Heartbeats can only extend
         sessions."""
         for name, member_id, timeout_ms in self._members():
@@ -72,7 +72,7 @@ class Sessions:
         joined."""
         self._expiring.pop((name, member_id), None)
         self._by_member.pop((name, member_id), None)
-        self._calm = None
+        self._no_expiry_before = None
 
     def silence_ms(self, name: str, member_id: str, now: Tick) -> int:
         """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
@@ -84,7 +84,11 @@ class Sessions:
         ``finish_expiry`` is called.
         """
         applied = self._machine.applied_index
-        if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
+        if (
+            self._no_expiry_before is not None
+            and self._no_expiry_before[0] == applied
+            and now < self._no_expiry_before[1]
+        ):
             return []
         lapsed_members: list[tuple[str, str, str]] = []
         expiring = self._expiring
@@ -111,7 +115,7 @@ class Sessions:
         for gone in self._by_member.keys() - present:
             del self._by_member[gone]
         self._expiring = {key: why for key, why in expiring.items() if key in present}
-        self._calm = applied, Tick(min(ends, default=_NEVER))
+        self._no_expiry_before = applied, Tick(min(ends, default=_NEVER))
         return lapsed_members
 
     def _members(self) -> Iterable[tuple[str, str, int]]:

@@ -47,7 +47,7 @@ Find = Callable[[], GroupId | None]
 while this node does not know the participant or its topic."""
 
 
-class TransactionEnds:
+class TransactionMarkers:
     """Sends commit and abort decisions to a transaction's participants, and applies those that this node receives.
 
     `groups` is this node's consumer group coordinator.
@@ -66,11 +66,11 @@ class TransactionEnds:
         self._groups = groups
         self._forward = forward
         self._metadata = metadata
-        self._waiting: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
+        self._pending_by_node: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
         self._tasks = BackgroundTasks("end-transactions")
         self.peer_methods = END_TRANSACTIONS.handled_by(self.handle)
 
-    def may_be_numbered(self) -> bool:
+    def may_number_decisions(self) -> bool:
         """Return whether the cluster version allows the coordinator to number its commit and abort decisions."""
         return self._metadata.image.cluster_version >= feature_gates.NUMBERED_ENDS
 
@@ -93,7 +93,10 @@ class TransactionEnds:
                 number=end.number,
             )
 
-        telling = [self._send_with_retries(message(), partial(self._partition, key)) for key in sorted(partitions)]
+        telling = [
+            self._send_with_retries(message(), partial(self._raft_group_of_partition, key))
+            for key in sorted(partitions)
+        ]
         telling += [
             self._send_with_retries(message([name]), partial(self._coordinator_of, name)) for name in sorted(groups)
         ]
@@ -101,11 +104,11 @@ class TransactionEnds:
 
     async def _send_with_retries(self, message: transactions_pb2.TransactionEnd, find: Find) -> None:
         pause_s = PAUSE_MIN_S
-        while await self._try(message, find):
+        while await self._try_deliver(message, find):
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
-    async def _try(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
+    async def _try_deliver(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
         """Try once to deliver a commit or abort to a participant.
 
         Return "" if the participant has applied it or was deleted, and otherwise the reason for the failure.
@@ -124,12 +127,12 @@ class TransactionEnds:
 
     # -- locating participants -------------------------------------------------------------------------------------
 
-    def _partition(self, key: TopicPartition) -> GroupId | None:
+    def _raft_group_of_partition(self, key: TopicPartition) -> GroupId | None:
         image = self._metadata.image
         topic = image.topic_by_id(key.topic_id)
         if topic is not None:
             return topic.partitions[key.partition].group
-        if image.has_heard_of(key.topic_id) and self._metadata.is_current():
+        if image.has_seen_topic_creation(key.topic_id) and self._metadata.is_current():
             return None  # deleted
         raise KeyError(key)
 
@@ -142,20 +145,20 @@ class TransactionEnds:
     async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
         """Send a commit or abort decision to `node`. Return "" on success, and otherwise why it failed."""
         if node == self._replicas.me.node:
-            return await self._end(message, WITHIN_MS)
+            return await self._apply_marker(message, WITHIN_MS)
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        waiting = self._waiting.setdefault(node, [])
+        waiting = self._pending_by_node.setdefault(node, [])
         if not waiting:
             asyncio.get_running_loop().call_soon(self._flush, node)
         waiting.append((message, answer))
         return await answer
 
     def _flush(self, node: NodeId) -> None:
-        waiting = self._waiting.pop(node)
+        waiting = self._pending_by_node.pop(node)
         for first in range(0, len(waiting), AT_ONCE):
-            self._tasks.spawn(self._ask(node, waiting[first : first + AT_ONCE]))
+            self._tasks.spawn(self._send_batch(node, waiting[first : first + AT_ONCE]))
 
-    async def _ask(
+    async def _send_batch(
         self, node: NodeId, waiting: Sequence[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]
     ) -> None:
         request = transactions_pb2.EndTransactionsRequest(ends=[message for message, _ in waiting])
@@ -174,10 +177,10 @@ class TransactionEnds:
         self, request: transactions_pb2.EndTransactionsRequest, timeout_ms: int
     ) -> transactions_pb2.EndTransactionsResponse:
         """Apply a coordinator's commit and abort decisions to the participants that this node leads."""
-        failures = await asyncio.gather(*(self._end(end, timeout_ms) for end in request.ends))
+        failures = await asyncio.gather(*(self._apply_marker(end, timeout_ms) for end in request.ends))
         return transactions_pb2.EndTransactionsResponse(failures=failures)
 
-    async def _end(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
+    async def _apply_marker(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
         """Apply one commit or abort decision on this node. Return "" on success, and otherwise why it failed."""
         at = GroupId(message.raft_group)
         end = TransactionEnd(

@@ -2,7 +2,7 @@
 (participants) of each transaction, and logs the commit or abort and delivers it to all of them.
 
     begin, enlist, end ──> Proposals ──> log ──applied──> response
-                                            └─ decided ──> TransactionEnds.send_markers, with retries ──> Finish
+                                            └─ decided ──> TransactionMarkers.send_markers, with retries ──> Finish
 
 An ``end`` call returns once the decision is committed. The next transaction of the same producer starts when all
 participants have applied the previous commit or abort, and its first ``enlist`` waits for that. After a failover, the
@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.auth.producer_id_ownership import NUMBER_BITS
 from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, ProducerId, Tick
@@ -29,11 +29,11 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.state_machine import TransactionsMachine
-from raftmq.core.transactions.transaction import EPOCH_MAX, End, State, Transaction, expect_user
+from raftmq.core.transactions.transaction import EPOCH_MAX, End, State, Transaction, expect_current_producer
 from raftmq.errors import NotReady, RaftmqError, UnknownTransaction
 from raftmq.node.background_tasks import start_supervised
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
-from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionMarkers
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_replicas import LocalReplicas
 
@@ -49,13 +49,13 @@ NewId = Callable[[], Awaitable[ProducerId]]
 """A function that allocates a producer id that has never been used."""
 
 
-def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
+def _encode_changes(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
     command = commands.Changes(tuple(changes))
-    return commands.version_of(command), commands.encode(command)
+    return commands.format_version_of(command), commands.encode(command)
 
 
 @dataclass(slots=True, eq=False)
-class _EndNotification:
+class _MarkerDelivery:
     """Tracks the delivery of a commit or abort decision to the transaction's participants."""
 
     end: End
@@ -71,18 +71,18 @@ class TransactionCoordinator:
     Every call may raise NotLeader or NoLeader, and DeadlineExceeded or LeadershipLost with an unknown outcome.
     """
 
-    def __init__(self, replicas: LocalReplicas, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
+    def __init__(self, replicas: LocalReplicas, ends: TransactionMarkers, new_id: NewId, clock: Clock) -> None:
         """Create the coordinator. `new_id` allocates a base producer id, to which the bits that identify the owning
         user are added later.
         """
         self._replicas = replicas
         self._ends = ends
-        self._new_id = new_id
+        self._allocate_producer_id = new_id
         self._clock = clock
-        self._proposals = Proposals[Change, Transaction | None](replicas, clock, _encode)
-        self._telling: dict[tuple[GroupId, str], _EndNotification] = {}
-        self._next_forget: dict[GroupId, Tick] = {}
-        self._tending: dict[GroupId, asyncio.Task[None]] = {}
+        self._proposals = Proposals[Change, Transaction | None](replicas, clock, _encode_changes)
+        self._marker_deliveries: dict[tuple[GroupId, str], _MarkerDelivery] = {}
+        self._next_id_expiry_check: dict[GroupId, Tick] = {}
+        self._maintenance_tasks: dict[GroupId, asyncio.Task[None]] = {}
 
     def machine(self, at: GroupId) -> TransactionsMachine:
         """Return the transaction state machine of the Raft group `at`."""
@@ -119,13 +119,15 @@ class TransactionCoordinator:
             and transaction.state is State.OPEN
             and (expected is None or transaction.is_of(*expected))
         ):
-            await self._change(
+            await self._replicate_change(
                 at, name, commands.Abort(await self._allocate_spare_id(transaction), *(expected or ())), timeout_ms
             )
         await self._wait_for_participants(at, name, timeout_ms)
         spare = await new_id() if transaction is None else await self._allocate_spare_id(transaction)
         producer_id, epoch = expected or (0, 0)
-        taken = await self._change(at, name, commands.TakeOver(limit_ms, spare, producer_id, epoch), timeout_ms)
+        taken = await self._replicate_change(
+            at, name, commands.TakeOverId(limit_ms, spare, producer_id, epoch), timeout_ms
+        )
         assert taken is not None, "an id that was just taken over is there"
         return taken
 
@@ -144,11 +146,11 @@ class TransactionCoordinator:
         transaction = await self._require_transaction(at, name, timeout_ms)
         if not transaction.is_of(*producer):
             # A leader that was deposed without knowing it may not have heard of the current producer.
-            expect_user(await self._linearizable_transaction(at, name, timeout_ms), *producer)
+            expect_current_producer(await self._linearizable_transaction(at, name, timeout_ms), *producer)
         await self._wait_for_participants(at, name, timeout_ms)
-        if not _has(await self._require_transaction(at, name, timeout_ms), producer, partitions, groups):
+        if not _has_participants(await self._require_transaction(at, name, timeout_ms), producer, partitions, groups):
             change = commands.Enlist(*producer, tuple(partitions), tuple(groups))
-            await self._change(at, name, change, timeout_ms)
+            await self._replicate_change(at, name, change, timeout_ms)
 
     async def expect_enlisted(
         self,
@@ -164,8 +166,8 @@ class TransactionCoordinator:
         This uses a read barrier, because nothing else shows that a transaction that keeps its epoch has ended.
         """
         transaction = await self._linearizable_transaction(at, name, timeout_ms)
-        expect_user(transaction, *producer)
-        if not _has(transaction, producer, partitions, groups):
+        expect_current_producer(transaction, *producer)
+        if not _has_participants(transaction, producer, partitions, groups):
             raise NotReady(
                 "the partition or consumer group is not in an open transaction: it was never added, or the "
                 "transaction ended",
@@ -185,15 +187,19 @@ class TransactionCoordinator:
         """Commit or abort the open transaction. Raises FencedProducer, TransactionAborted, PreconditionFailed, and
         NotReady if the previous transaction takes too long to end."""
         transaction = await self._require_transaction(at, name, timeout_ms)
-        if transaction.ended is not None and transaction.is_of(*producer) and not transaction.ended.is_of(*producer):
+        if (
+            transaction.ended is not None
+            and transaction.is_of(*producer)
+            and not transaction.ended.belongs_to(*producer)
+        ):
             await self._wait_for_participants(at, name, timeout_ms)
         spare = (
             ProducerId(0)
             if keep_epoch
             else await self._allocate_spare_id(await self._require_transaction(at, name, timeout_ms))
         )
-        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
-        ended = await self._change(at, name, change, timeout_ms)
+        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_number_decisions())
+        ended = await self._replicate_change(at, name, change, timeout_ms)
         assert ended is not None, "an id whose transaction ends is there"
         return ended
 
@@ -203,7 +209,7 @@ class TransactionCoordinator:
         if transaction.state is not State.OPEN:
             return False
         change = commands.Abort(await self._allocate_spare_id(transaction), transaction.producer_id, transaction.epoch)
-        await self._change(at, name, change, timeout_ms)
+        await self._replicate_change(at, name, change, timeout_ms)
         return True
 
     async def _require_transaction(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
@@ -225,9 +231,9 @@ class TransactionCoordinator:
         """
         if transaction.epoch + 3 < EPOCH_MAX:
             return ProducerId(0)
-        return ProducerId(transaction.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())
+        return ProducerId(transaction.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._allocate_producer_id())
 
-    async def _change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
+    async def _replicate_change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
         after = await self._proposals.change(at, name, change, timeout_ms)
         if after is not None and after.state.is_ending:
             self._start_sending_markers(at, name, after)
@@ -248,21 +254,21 @@ class TransactionCoordinator:
                 "the previous transaction has not yet ended on all its participants", retry_after_ms=100
             ) from None
 
-    def _start_sending_markers(self, at: GroupId, name: str, transaction: Transaction) -> _EndNotification:
+    def _start_sending_markers(self, at: GroupId, name: str, transaction: Transaction) -> _MarkerDelivery:
         """Start delivering a transaction's commit or abort to its participants, unless delivery is already in
         progress.
         """
         assert transaction.ended is not None, "what is ending has an end"
-        telling = self._telling.get((at, name))
+        telling = self._marker_deliveries.get((at, name))
         if telling is None or telling.end != transaction.ended:
-            telling = self._telling[at, name] = _EndNotification(transaction.ended)
+            telling = self._marker_deliveries[at, name] = _MarkerDelivery(transaction.ended)
             telling.task = start_supervised(
                 self._send_all_markers(at, name, transaction, telling), f"end-transaction-{at}"
             )
         return telling
 
     async def _send_all_markers(
-        self, at: GroupId, name: str, transaction: Transaction, telling: _EndNotification
+        self, at: GroupId, name: str, transaction: Transaction, telling: _MarkerDelivery
     ) -> None:
         last = telling.end
         try:
@@ -272,13 +278,13 @@ class TransactionCoordinator:
             # Waiters resume in this pass of the loop or later, so their changes follow Finish in the log.
             telling.is_over.set()
             await self._proposals.change(
-                at, name, commands.Finish(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
+                at, name, commands.MarkComplete(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
             )
         except RaftmqError as error:  # the new leader continues, or this node does at its next check
             _log.info("the end of a transaction waits", transaction=name, reason=error.reason)
         finally:
-            if self._telling.get((at, name)) is telling:
-                del self._telling[at, name]
+            if self._marker_deliveries.get((at, name)) is telling:
+                del self._marker_deliveries[at, name]
             telling.is_over.set()
 
     def open_ms(self) -> list[int]:
@@ -302,12 +308,15 @@ class TransactionCoordinator:
     async def run(self) -> None:
         try:
             while True:
-                await next_turn(INTERVAL_S)
+                await sleep_until_aligned(INTERVAL_S)
                 self.run_maintenance()
-                if not self._tending:
+                if not self._maintenance_tasks:
                     await self._replicas.wait_until_coordinating(TransactionsMachine)
         finally:
-            for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
+            for task in (
+                *self._maintenance_tasks.values(),
+                *(telling.task for telling in self._marker_deliveries.values()),
+            ):
                 if task is not None:
                     task.cancel()
 
@@ -317,16 +326,18 @@ class TransactionCoordinator:
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
-        for at, task in list(self._tending.items()):
+        for at, task in list(self._maintenance_tasks.items()):
             if task.done():
-                del self._tending[at]
+                del self._maintenance_tasks[at]
                 task.result()
         for at, replica in sorted(self._replicas.led_internal_groups.items()):
             machine = replica.machine
-            if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._tending:
+            if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._maintenance_tasks:
                 continue
             if due := self._due_tasks(at, machine):
-                self._tending[at] = asyncio.create_task(self._run_due(at, due), name=f"tend-transactions-{at}")
+                self._maintenance_tasks[at] = asyncio.create_task(
+                    self._run_due(at, due), name=f"tend-transactions-{at}"
+                )
 
     def _due_tasks(self, at: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
         due: list[tuple[str, Awaitable[object]]] = []
@@ -338,11 +349,11 @@ class TransactionCoordinator:
             elif transaction.is_overdue(log_tick):
                 _log.warning("transaction aborted", transaction=name, open_ms=log_tick - transaction.started_tick)
                 due.append((name, self.abort(at, name, COMMAND_TIMEOUT_MS)))
-        if machine.transactions and self._clock.tick() >= self._next_forget.get(at, Tick(0)):
-            self._next_forget[at] = Tick(self._clock.tick() + FORGET_LOOK_MS)
+        if machine.transactions and self._clock.tick() >= self._next_id_expiry_check.get(at, Tick(0)):
+            self._next_id_expiry_check[at] = Tick(self._clock.tick() + FORGET_LOOK_MS)
             before = self.log_tick(at) - FORGOTTEN_MS
             due += [
-                (name, self._change(at, name, commands.Forget(before), COMMAND_TIMEOUT_MS))
+                (name, self._replicate_change(at, name, commands.ExpireId(before), COMMAND_TIMEOUT_MS))
                 for name, transaction in machine.transactions.items()
                 if transaction.used_tick <= before and name not in machine.unsettled
             ]
@@ -356,7 +367,7 @@ class TransactionCoordinator:
                 _log.info("a transaction waits for its coordinator", group=at, transaction=name, reason=answer.reason)
 
 
-def _has(
+def _has_participants(
     transaction: Transaction, producer: tuple[int, int], partitions: Iterable[TopicPartition], groups: Iterable[str]
 ) -> bool:
     """Return whether all these participants already belong to the producer's open transaction."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from raftmq.common.auth.acl_rules import is_own
-from raftmq.health.assessment import Snapshot, count, findings, format_duration
-from raftmq.node.broker.dispatch.request_validation import milliseconds
-from raftmq.node.monitoring.group_diagnostics import name_sources
+from raftmq.common.auth.acl_rules import is_internal_topic_name
+from raftmq.health.assessment import ClusterSnapshot, count, findings, format_duration
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
+from raftmq.node.monitoring.group_diagnostics import format_dead_letter_sources
 from raftmq.node.monitoring.runbooks import page_for
 from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import monitoring_pb2, transactions_pb2
@@ -37,21 +37,21 @@ def with_runbook(concern: Concern) -> Concern:
     return concern
 
 
-def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
+def node_alerts(snapshot: ClusterSnapshot) -> Iterator[Concern]:
     """Yield the problems that ``raftmq cluster status`` reports for the controller and the nodes."""
     for finding in findings(snapshot):
-        title, detail = _split(finding.text)
+        title, detail = _split_title_and_detail(finding.text)
         concern = Concern(urgency=URGENCY_NOW if finding.is_urgent else URGENCY_SOON, title=title, detail=detail)
         if finding.topic:
             concern.topic = finding.topic
         elif finding.node:
             concern.node_id = finding.node
-        if finding.node in snapshot.away and not detail:
+        if finding.node in snapshot.unreachable_nodes and not detail:
             concern.detail = "No other node can reach it. Its partitions have one replica fewer."
         yield concern
 
 
-def _split(text: str) -> tuple[str, str]:
+def _split_title_and_detail(text: str) -> tuple[str, str]:
     """Split a status line into a title and a detail."""
     at = min((position for mark in (": ", ". ") if (position := text.find(mark)) > 0), default=len(text))
     title = text[:at]
@@ -59,15 +59,15 @@ def _split(text: str) -> tuple[str, str]:
     return title[:1].upper() + title[1:], rest[:1].upper() + rest[1:]
 
 
-def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
+def count_affected_partition(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
     """Count one more affected partition for an alert, and list it by name if it is among the first few."""
     counted.count += 1
-    counted.internal += is_own(topic)
+    counted.internal += is_internal_topic_name(topic)
     if len(counted.examples) < EXAMPLES:
         counted.examples.add(topic=topic, partition=partition)
 
 
-def of_partitions(
+def partition_alerts(
     leaderless: monitoring_pb2.PartitionCount, short: Sequence[monitoring_pb2.ShortPartitions]
 ) -> Iterator[Concern]:
     """Yield alerts for partitions that have no leader or too few in-sync replicas. `short` has each node's report on
@@ -82,15 +82,15 @@ def of_partitions(
         if total := sum(part.count for part in parts):
             examples = sorted(
                 (example for part in parts for example in part.examples),
-                key=lambda example: (is_own(example.topic), example.topic, example.partition),
+                key=lambda example: (is_internal_topic_name(example.topic), example.topic, example.partition),
             )[:EXAMPLES]
             named = ", ".join(f"{example.topic}/{example.partition}" for example in examples)
             more = f" and {total - len(examples):,} more" * (total > len(examples))
-            title = f"{_format_partitions(total, sum(part.internal for part in parts))} {what}"
+            title = f"{_format_partition_count(total, sum(part.internal for part in parts))} {what}"
             yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
 
 
-def _format_partitions(total: int, internal: int) -> str:
+def _format_partition_count(total: int, internal: int) -> str:
     """Format a partition count for an alert.
 
     Internal partitions are named separately, as the cluster's total excludes them.
@@ -154,7 +154,9 @@ def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Con
         elif cause := cause_of(queue):
             detail = f"{cause.detail[:1].upper()}{cause.detail[1:]}."
             if queue.state == monitoring_pb2.QUEUE_STATE_NO_CONSUMER and queue.dead_letter_sources:
-                detail += f" The queue receives the dead letters of {name_sources(queue.dead_letter_sources)}."
+                detail += (
+                    f" The queue receives the dead letters of {format_dead_letter_sources(queue.dead_letter_sources)}."
+                )
             yield Concern(
                 urgency=URGENCY_NOW if cause.is_urgent else URGENCY_SOON,
                 title=f"{'Transient queue' if queue.is_transient else 'Queue'} {name} {cause.title}",
@@ -179,7 +181,7 @@ def transaction_alerts(transactions: Iterable[transactions_pb2.TransactionListin
             yield Concern(
                 urgency=URGENCY_NOW,
                 title=f"Transaction {transaction.id} is hanging",
-                lasting=milliseconds(open_ms),
+                lasting=duration_from_ms(open_ms),
                 detail="It blocks the consumers of its partitions.",
                 transaction=transaction.id,
                 remedy=monitoring_pb2.REMEDY_ABORT_TRANSACTION,

@@ -21,12 +21,12 @@ from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S, ChannelState, ClientActivity, ConsumerState
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.method_table import MethodHandler, NodeTarget, unary
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.protocol_queue_names import queue_name
 from raftmq.node.monitoring import paging
-from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.node.monitoring.scatter_gather import AllNodes
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1.connections_pb2 import (
@@ -58,7 +58,12 @@ class ConnectionService:
     """Lists and closes client connections. `boot_count` keeps connection ids unique across restarts of the node."""
 
     def __init__(
-        self, view: MetadataView, activity: Activity, nodes: OtherNodes, dispatcher: CallDispatcher, boot_count: int
+        self,
+        view: MetadataView,
+        activity: ActivitySampler,
+        nodes: OtherNodes,
+        dispatcher: CallDispatcher,
+        boot_count: int,
     ) -> None:
         self._view = view
         self._activity = activity
@@ -70,7 +75,7 @@ class ConnectionService:
     def entries(self) -> list[MethodHandler]:
         return [
             unary(rpc_methods.LIST_CONNECTIONS, self.list_connections, target=self._nodes.target),
-            unary(rpc_methods.CLOSE_CONNECTION, self.close_connection, target=self._owner),
+            unary(rpc_methods.CLOSE_CONNECTION, self.close_connection, target=self._node_of_connection),
         ]
 
     def _id(self, activity: ClientActivity) -> str:
@@ -90,7 +95,7 @@ class ConnectionService:
             holders[holder.topic, holder.group, holder.worker].append(holder)
         rows = []
         for position, row in enumerate((row for part in parts for row in part.connections), 1):
-            add_leases(row, holders)
+            add_unacknowledged_counts(row, holders)
             if row.consumers or not (request.topic or request.group or row.idle_for.seconds >= ACTIVE_S):
                 rows.append(row)
             if not position % ROWS_PER_TURN:
@@ -126,16 +131,16 @@ class ConnectionService:
                 continue
             consumers = [state for state in activity.consumers() if is_wanted(state)]
             if consumers or not (request.topic or request.group):
-                row = self._connection(activity, consumers)
+                row = self._connection_to_proto(activity, consumers)
                 if request.include_channels:
-                    row.channels.extend(self._channel(channel, is_wanted) for channel in activity.channels())
+                    row.channels.extend(self._channel_to_proto(channel, is_wanted) for channel in activity.channels())
                 names = [row.id, row.address, row.user, row.client_name]
                 names += [consumer.queue_name or consumer.topic for consumer in row.consumers]
                 if any(text in name.lower() for name in names):
                     response.connections.append(row)
         return response
 
-    def _connection(self, activity: ClientActivity, consumers: Iterable[ConsumerState]) -> Connection:
+    def _connection_to_proto(self, activity: ClientActivity, consumers: Iterable[ConsumerState]) -> Connection:
         user, client_name = activity.identity()
         return Connection(
             id=self._id(activity),
@@ -143,18 +148,18 @@ class ConnectionService:
             protocol=activity.protocol,
             vhost=activity.vhost,
             address=activity.address,
-            user=_text(user),
-            client_name=_text(client_name[:CLIENT_NAME_MAX]),
-            connected_for=milliseconds(int(1000 * (activity.now() - activity.connected_s))),
-            idle_for=milliseconds(int(1000 * activity.idle_s)) if activity.idle_s else None,
+            user=_to_valid_utf8(user),
+            client_name=_to_valid_utf8(client_name[:CLIENT_NAME_MAX]),
+            connected_for=duration_from_ms(int(1000 * (activity.now() - activity.connected_s))),
+            idle_for=duration_from_ms(int(1000 * activity.idle_s)) if activity.idle_s else None,
             published=activity.published,
             delivered=activity.delivered,
             published_per_s=activity.published_per_s,
             delivered_per_s=activity.delivered_per_s,
-            consumers=map(self._consumer, consumers),
+            consumers=map(self._consumer_to_proto, consumers),
         )
 
-    def _channel(self, state: ChannelState, is_wanted: Callable[[ConsumerState], bool]) -> Channel:
+    def _channel_to_proto(self, state: ChannelState, is_wanted: Callable[[ConsumerState], bool]) -> Channel:
         return Channel(
             number=state.number,
             prefetch=state.prefetch,
@@ -163,38 +168,38 @@ class ConnectionService:
             unacknowledged=state.unacknowledged,
             unconfirmed=state.unconfirmed,
             uncommitted=state.uncommitted,
-            consumers=map(self._consumer, filter(is_wanted, state.consumers)),
+            consumers=map(self._consumer_to_proto, filter(is_wanted, state.consumers)),
         )
 
-    def _consumer(self, state: ConsumerState) -> Consumer:
+    def _consumer_to_proto(self, state: ConsumerState) -> Consumer:
         topic = self._view.image.topics.get(state.topic)
         known_as = queue_name(topic, state.group) if state.is_queue and topic is not None else ""
         return Consumer(
             topic=state.topic,
             group=state.group,
             is_queue=state.is_queue,
-            queue_name=_text(state.queue_name) or known_as,
+            queue_name=_to_valid_utf8(state.queue_name) or known_as,
             is_transient=state.is_transient,
-            name=_text(state.name),
+            name=_to_valid_utf8(state.name),
             partitions=sorted(state.partitions),
             unacknowledged=state.unacknowledged,
-            oldest_unacknowledged=milliseconds(int(1000 * state.oldest_s)) if state.unacknowledged else None,
+            oldest_unacknowledged=duration_from_ms(int(1000 * state.oldest_s)) if state.unacknowledged else None,
             prefetch=state.prefetch,
             no_ack=state.no_ack,
             is_exclusive=state.is_exclusive,
             priority=state.priority,
-            idle_for=milliseconds(int(1000 * state.idle_s)) if state.idle_s else None,
+            idle_for=duration_from_ms(int(1000 * state.idle_s)) if state.idle_s else None,
         )
 
     # -- closing -----------------------------------------------------------------------------------------------------
 
-    def _owner(self, request: CloseConnectionRequest) -> AtNode | None:
+    def _node_of_connection(self, request: CloseConnectionRequest) -> NodeTarget | None:
         if (match := _ID.fullmatch(request.id)) is None:
             raise InvalidArgument("must be the id of a connection, such as 2-1-17", field="id")
         if len(request.reason.encode()) > REASON_BYTES_MAX:
             raise InvalidArgument(f"must have at most {REASON_BYTES_MAX} bytes", field="reason")
         node = NodeId(int(match[1]))
-        return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
+        return NodeTarget(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
     async def close_connection(self, request: CloseConnectionRequest, context: CallContext) -> CloseConnectionResponse:
         activity = next(
@@ -214,7 +219,7 @@ class ConnectionService:
         return CloseConnectionResponse(header=self._view.controller_header())
 
 
-def add_leases(row: Connection, holders: Holders) -> None:
+def add_unacknowledged_counts(row: Connection, holders: Holders) -> None:
     """Add the number of unacknowledged messages to each consumer of a connection, and compute the totals.
 
     Idle consumers that hold no messages are dropped.
@@ -226,21 +231,23 @@ def add_leases(row: Connection, holders: Holders) -> None:
             held = [holder for holder in workers if not consumer.partitions or holder.partition in consumer.partitions]
             if held:
                 consumer.unacknowledged = sum(holder.unacknowledged for holder in held)
-                consumer.oldest_unacknowledged.FromMilliseconds(max(map(_oldest_ms, held)))
+                consumer.oldest_unacknowledged.FromMilliseconds(max(map(_oldest_unacknowledged_ms, held)))
         if consumer.unacknowledged or consumer.idle_for.seconds < ACTIVE_S:
             kept.append(consumer)
-    kept.sort(key=lambda consumer: (-_oldest_ms(consumer), consumer.topic, consumer.group, consumer.name))
+    kept.sort(
+        key=lambda consumer: (-_oldest_unacknowledged_ms(consumer), consumer.topic, consumer.group, consumer.name)
+    )
     row.consumer_count, row.unacknowledged = len(kept), sum(consumer.unacknowledged for consumer in kept)
     if row.unacknowledged:
-        row.oldest_unacknowledged.FromMilliseconds(_oldest_ms(kept[0]))
+        row.oldest_unacknowledged.FromMilliseconds(_oldest_unacknowledged_ms(kept[0]))
     del row.consumers[:]
     row.consumers.extend(kept[:CONSUMERS_LISTED])
 
 
-def _oldest_ms(consumer: Consumer | LeaseHolder) -> int:
+def _oldest_unacknowledged_ms(consumer: Consumer | LeaseHolder) -> int:
     return consumer.oldest_unacknowledged.ToMilliseconds()
 
 
-def _text(name: str) -> str:
+def _to_valid_utf8(name: str) -> str:
     """Return a client's text as valid UTF-8, which protobuf requires."""
     return name.encode(errors="replace").decode()

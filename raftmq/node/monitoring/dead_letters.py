@@ -20,12 +20,12 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimpl
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, partial_results, successful_responses
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
+from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, record_preview
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.peek import PEEK_BYTES, SCAN_STEP, PeekedRecord, PeekRequest, peek
 from raftmq.node.scheduling.scheduler import pause
@@ -51,8 +51,8 @@ class DeadLetterMethods:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.COUNT_DEAD_LETTERS, self.count, target=self._count_target),
-            unary(rpc_methods.LIST_MESSAGES, self.list_messages, target=self._list_target),
+            unary(rpc_methods.COUNT_DEAD_LETTERS, self.count, target=self._route_count_request),
+            unary(rpc_methods.LIST_MESSAGES, self.list_messages, target=self._route_list_request),
         ]
 
     def _partitions(self, request: Count | Listing) -> list[PartitionRecord]:
@@ -70,22 +70,22 @@ class DeadLetterMethods:
             return [self._view.partition(topic, request.partition)]
         return list(topic.partitions)
 
-    async def _leader(self, request: Count | Listing) -> GroupCalls:
+    async def _queue_group_leader(self, request: Count | Listing) -> GroupCalls:
         partition = self._view.partition(self._view.topic(request.topic), request.partition)
         return await self._view.queues.group(partition.group, self._groups.group(request.topic, request.group))
 
     # -- counting ----------------------------------------------------------------------------------------------------
 
-    def _count_target(self, request: Count) -> Responders:
+    def _route_count_request(self, request: Count) -> Responders:
         expect_at_most(CHOSEN_MAX, request.max_chosen, "max_chosen")
         partitions = self._partitions(request)
         if request.HasField("partition"):
-            return Target(partitions[0].group, LIMIT_MS)
+            return LeaderTarget(partitions[0].group, LIMIT_MS)
         parts = []
         for partition in partitions:
             part = deepcopy(request)
             part.partition = partition.partition
-            parts.append(SubRequest(part, partition.partition, Target(partition.group, LIMIT_MS)))
+            parts.append(SubRequest(part, partition.partition, LeaderTarget(partition.group, LIMIT_MS)))
         return FanOut(parts, self._merge_answers, LIMIT_MS)
 
     async def count(self, request: Count, _context: CallContext) -> Counted:
@@ -94,7 +94,7 @@ class DeadLetterMethods:
         causes: dict[tuple[str, str], _Cause] = {}
         chosen: list[int] = []
         last_ms = 0
-        async for state, letters in _scan_dead_letters(await self._leader(request), request.filter, 0):
+        async for state, letters in _scan_dead_letters(await self._queue_group_leader(request), request.filter, 0):
             response.total += len(letters)
             for offset, letter in letters:
                 is_looping = 0 < state.settings.redrives_max <= state.records.redrives[offset]
@@ -107,7 +107,7 @@ class DeadLetterMethods:
                     cause.add(1, letter.wall_ms, letter.wall_ms, state.records.deliveries[offset])
         if chosen:
             response.chosen.add(partition=request.partition, offsets=chosen).last_parked.FromMilliseconds(last_ms)
-        _add_causes(response, causes)
+        _add_top_causes(response, causes)
         return response
 
     def _merge_answers(self, answers: Answers[SubRequest, Counted]) -> Counted:
@@ -118,13 +118,13 @@ class DeadLetterMethods:
 
     # -- listing -----------------------------------------------------------------------------------------------------
 
-    def _list_target(self, request: Listing) -> Responders:
+    def _route_list_request(self, request: Listing) -> Responders:
         if request.state not in STATES:
             raise InvalidArgument(f"messages in state {request.state} cannot be listed", field="state")
         expect_at_most(LIMIT_MAX, request.limit, "limit")
         expect_at_most(OFFSET_MAX, request.start.offset, "start.offset")
         partitions = self._partitions(request)
-        return Target(partitions[0].group, LIMIT_MS) if request.HasField("partition") else None
+        return LeaderTarget(partitions[0].group, LIMIT_MS) if request.HasField("partition") else None
 
     async def list_messages(self, request: Listing, context: CallContext) -> monitoring_pb2.ListMessagesResponse:
         if request.HasField("partition"):
@@ -156,12 +156,12 @@ class DeadLetterMethods:
         return response
 
     async def _list_partition(self, request: Listing) -> monitoring_pb2.ListMessagesResponse:
-        leader = await self._leader(request)
+        leader = await self._queue_group_leader(request)
         limit = request.limit or LIMIT
         first = request.start.offset if request.start.partition == request.partition else 0
         response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
         size = 0
-        async with aclosing(_messages(leader, request, first)) as messages:
+        async with aclosing(_messages_in_state(leader, request, first)) as messages:
             async for peeked in messages:
                 if len(response.messages) >= limit or size > PEEK_BYTES:
                     response.next.partition, response.next.offset = request.partition, peeked.offset
@@ -169,13 +169,13 @@ class DeadLetterMethods:
                 listed = response.messages.add(partition=request.partition)
                 if peeked.record is not None:
                     listed.value_bytes = len(peeked.record.value)
-                    peeked.record = preview(peeked.record, request.preview_bytes)
+                    peeked.record = record_preview(peeked.record, request.preview_bytes)
                 listed.message.CopyFrom(peeked_to_proto(peeked))
                 size += listed.ByteSize()
         return response
 
 
-async def _messages(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[PeekedRecord, None]:
+async def _messages_in_state(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[PeekedRecord, None]:
     """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:
@@ -208,7 +208,9 @@ async def _scan_dead_letters(
     named = sorted(set(wanted.offsets))
     while (state := leader.state) is not None:
         offsets = (
-            (offset for offset in named if offset >= first) if named else state.offsets_in(RecordState.PARKED, first)
+            (offset for offset in named if offset >= first)
+            if named
+            else state.offsets_in_state(RecordState.PARKED, first)
         )
         scanned = list(islice(offsets, SCAN_STEP))
         yield (
@@ -243,7 +245,7 @@ class _Cause:
         self.attempts = max(self.attempts, attempts)
 
 
-def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
+def _add_top_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
     """Add the most frequent dead-letter causes to the response, and count all remaining dead letters as `others`."""
     for (reason, error), cause in sorted(causes.items(), key=lambda item: (-item[1].count, item[0]))[:CAUSES_MAX]:
         row = response.causes.add(reason=reason, error=error, count=cause.count, attempts=cause.attempts)
@@ -268,5 +270,5 @@ def merge_counts(parts: Iterable[Counted]) -> Counted:
             first_ms = row.first_parked.ToMilliseconds()
             last_ms = row.last_parked.ToMilliseconds()
             causes.setdefault((row.reason, row.error), _Cause(first_ms)).add(row.count, first_ms, last_ms, row.attempts)
-    _add_causes(response, causes)
+    _add_top_causes(response, causes)
     return response

@@ -16,13 +16,13 @@ from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
 from raftmq.health.assessment import (
     SILENT_CAUSES,
+    ClusterSnapshot,
     Level,
-    Snapshot,
     count,
     findings,
     format_duration,
+    format_node_list,
     health,
-    name_nodes,
 )
 from raftmq.health.types import (
     ClusterNodeDescription,
@@ -64,7 +64,7 @@ def link_runbook(explanation: Explanation, subject: str | None = None) -> None:
         explanation.steps.append((f"see {page_for(explanation.cause, subject)} in the manual", ""))
 
 
-def explain_subject(snapshot: Snapshot, subject: Subject) -> Explanation | None:
+def explain_subject(snapshot: ClusterSnapshot, subject: Subject) -> Explanation | None:
     """Diagnose a subject from a client's own snapshot, which holds only what that client may see. Return None if the
     snapshot lacks the subject.
     """
@@ -81,7 +81,7 @@ def explain_subject(snapshot: Snapshot, subject: Subject) -> Explanation | None:
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 
-def explain_cluster(snapshot: Snapshot) -> Explanation:
+def explain_cluster(snapshot: ClusterSnapshot) -> Explanation:
     state = health(snapshot)
     if state.level is Level.HEALTHY:
         return Explanation(state.level, f"the cluster is healthy: {'; '.join(state.reasons)}")
@@ -108,28 +108,30 @@ def explain_cluster(snapshot: Snapshot) -> Explanation:
 
 
 def explain_partition(
-    snapshot: Snapshot, topic: TopicDescription, partition: PartitionDescription, sees: Sees
+    snapshot: ClusterSnapshot, topic: TopicDescription, partition: PartitionDescription, sees: Sees
 ) -> Explanation:
     again = f"raftmq explain partition {topic.name} {partition.partition}"
     replicas = partition.replicas
     silent = [node for node in partition.replicas if node in snapshot.silent]
     missing = [node for node in replicas if node not in partition.in_sync]
     evidence = [
-        f"the replicas are on {name_nodes(replicas)}",
+        f"the replicas are on {format_node_list(replicas)}",
         f"in sync: {', '.join(map(str, partition.in_sync)) or 'unknown'}; required: {topic.min_in_sync_replicas}",
         *(f"node {node} is not responding: {snapshot.silent[node] or 'no other node can reach it'}" for node in silent),
     ]
     down = [node for node in silent if node in snapshot.down]
-    to_start = [_revival_advice(node, is_down=node in down) for node in silent]
-    broken = snapshot.find_broken_links(replicas)
+    to_start = [_down_node_advice(node, is_down=node in down) for node in silent]
+    broken = snapshot.unrelayed_broken_links(replicas)
     evidence += [f"node {source} cannot reach node {target}" for source, target in broken]
     if partition.leader is None:
         if 2 * (len(replicas) - len(down)) <= len(replicas):
-            cause = f"the partition has no leader, because most of its replicas are down: {name_nodes(down)}"
+            cause = f"the partition has no leader, because most of its replicas are down: {format_node_list(down)}"
             lost = "if their disks are permanently lost, preview what a recovery without them would lose"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
-            cause = f"the partition has no leader, because most of its replicas do not respond: {name_nodes(silent)}"
+            cause = (
+                f"the partition has no leader, because most of its replicas do not respond: {format_node_list(silent)}"
+            )
             return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, *to_start])
         if broken:
             cause = "the partition has no leader, and links between its replicas are broken"
@@ -146,7 +148,7 @@ def explain_partition(
         )
         wait = ("running nodes catch up automatically, so check again in a few seconds", again)
         return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, wait])
-    for view in snapshot.views.values():
+    for view in snapshot.node_views.values():
         for throttle in view.restraints:
             if throttle.topic == topic.name and partition.partition in throttle.partitions and throttle.refuses:
                 if throttle.group and not sees(Resource.GROUP, throttle.group):
@@ -167,10 +169,10 @@ def explain_partition(
         ]
         return Explanation(Level.UNAVAILABLE, cause, evidence, steps)
     name = f" of {topic.name}/{partition.partition} "
-    if damage := sorted({text for view in snapshot.views.values() for text in view.damage if name in text}):
+    if damage := sorted({text for view in snapshot.node_views.values() for text in view.damage if name in text}):
         return Explanation(Level.DEGRADED, damage[0], [*damage[1:], *evidence])
     if partition.in_sync and missing:
-        cause = f"the partition is under-replicated: {name_nodes(missing)} not in sync"
+        cause = f"the partition is under-replicated: {format_node_list(missing)} not in sync"
         return Explanation(Level.DEGRADED, cause, evidence, to_start or [("check again in a few seconds", again)])
     return Explanation(
         Level.HEALTHY,
@@ -179,7 +181,7 @@ def explain_partition(
     )
 
 
-def _revival_advice(node: int, *, is_down: bool) -> tuple[str, str]:
+def _down_node_advice(node: int, *, is_down: bool) -> tuple[str, str]:
     advice = f"start node {node}, or find out why it is down" if is_down else f"find out why node {node} is silent"
     return advice, f"raftmq explain node {node}"
 
@@ -187,10 +189,10 @@ def _revival_advice(node: int, *, is_down: bool) -> tuple[str, str]:
 # -- a node ------------------------------------------------------------------------------------------------------------
 
 
-def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
+def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
     """Diagnose a node. Return None if there is no such node."""
     node = next((node for node in snapshot.cluster.nodes if node.info.node_id == number), None)
-    view = snapshot.views.get(number)
+    view = snapshot.node_views.get(number)
     if node is None and view is None and number not in snapshot.silent:
         return None
     evidence = [] if node is None else _node_evidence(node)
@@ -205,7 +207,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     cut = sorted({other for pair in snapshot.lost for other in pair if number in pair} - {number})
     if cut:
-        cause = f"the node and {name_nodes(cut)} are running but cannot reach each other"
+        cause = f"the node and {format_node_list(cut)} are running but cannot reach each other"
         cause += snapshot.describe_relays([link for link in snapshot.lost if number in link])
         return Explanation(Level.DEGRADED, cause, evidence, [_CHECK_NETWORK])
     if node.disk in ("low", "full"):
@@ -235,7 +237,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         return Explanation(Level.DEGRADED, cause, evidence, [("check its log and the load on its host", "")])
     if view is not None and view.saturation is not None:
         return _explain_saturated_node(view.saturation, evidence)
-    if any(number in other.probation_node_ids for other in snapshot.views.values()):
+    if any(number in other.probation_node_ids for other in snapshot.node_views.values()):
         cause = "the node keeps falling behind: until it is steady, it is an in-sync replica only where it is needed"
         steps = [("check its network, its disk and the other programs on its host", "")]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
@@ -266,7 +268,7 @@ def _explain_saturated_node(report: Saturation, evidence: list[str]) -> Explanat
     steps = []
     if command := saturation.quota_command(report):
         steps.append((f"{saturation.quota_advice(report)} with --requests, --produce-bytes or --fetch-bytes", command))
-    if search := saturation.connection_search(report):
+    if search := saturation.connection_search_command(report):
         steps.append((f"or close its busiest connection, whose id '{search}' shows", "raftmq connection close ID"))
     if report.memory_wait_ms:
         steps.append((f"or {saturation.ADD_MEMORY}, and restart the nodes one at a time", "raftmq cluster status"))
@@ -276,10 +278,10 @@ def _explain_saturated_node(report: Saturation, evidence: list[str]) -> Explanat
     return Explanation(Level.DEGRADED, cause, [*map(saturation.format_usage, report.users), *evidence], steps)
 
 
-def _explain_silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explanation:
+def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[str]) -> Explanation:
     why = snapshot.silent[number]
     evidence = [*([f"the last request failed: {why}"] if why else []), *evidence]
-    if number not in snapshot.away:
+    if number not in snapshot.unreachable_nodes:
         cause = "the node is running and other nodes can reach it, but the node that you are connected to cannot"
         return Explanation(Level.DEGRADED, cause, evidence, [("check the network between the two nodes", "")])
     if _IN_NO_CLUSTER in why:

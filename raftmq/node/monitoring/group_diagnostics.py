@@ -41,7 +41,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
             return Explanation(Level.HEALTHY, "the group has no members and no lag", evidence)
         steps = [
             ("start the application that consumes in this group, or delete the group if it is obsolete", ""),
-            ("show its next record without committing it", _next_record(behind[0])),
+            ("show its next record without committing it", _peek_record_command(behind[0])),
         ]
         return Explanation(Level.DEGRADED, "the group has no members, and records are waiting", evidence, steps)
     silent = [
@@ -98,7 +98,7 @@ def _explain_slow_group(
         since = "yet" if silence_ms is None else f"for {format_duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
         look = "check the application's log, because it may be failing on the next record"
-        return Explanation(Level.DEGRADED, cause, evidence, [(look, _next_record(worst))])
+        return Explanation(Level.DEGRADED, cause, evidence, [(look, _peek_record_command(worst))])
     cause = f"the group consumes more slowly than records arrive, and {where} lags most"
     if len(group.members) < len(group.partitions):
         more = f"add consumers: up to {len(group.partitions)} can share its partitions"
@@ -107,7 +107,7 @@ def _explain_slow_group(
     return Explanation(Level.DEGRADED, cause, evidence, steps)
 
 
-def _next_record(part: groups_pb2.GroupPartition) -> str:
+def _peek_record_command(part: groups_pb2.GroupPartition) -> str:
     """Return a command that prints a consumer group's next record. It does not join the group, so it commits
     nothing.
     """
@@ -134,7 +134,7 @@ def unread_positions(group: queue_pb2.DescribeGroupResponse) -> list[BlockedPosi
     return positions[:PARTITIONS_SHOWN]
 
 
-def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
+def format_dead_letter_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
     """Format the names of the first few queues that send their dead letters to a dead-letter queue."""
     names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
     return ", ".join(names) + " and others" * (len(sources) > len(names))
@@ -200,7 +200,7 @@ def explain_queue(
     show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
     show_consumers = ("list the queue's consumers", f"raftmq connection list --topic {topic} --group {name}")
     # A queue with sources is a dead-letter queue, or a work queue into which a retry queue expires.
-    receives = f"; the queue receives the dead letters of {name_sources(sources)}" * bool(sources)
+    receives = f"; the queue receives the dead letters of {format_dead_letter_sources(sources)}" * bool(sources)
     move = "if they are failed messages and the cause is fixed, preview moving them back"
     unattended = [show_ready]
     if any(source.removes for source in sources):

@@ -79,7 +79,7 @@ class HangingTransaction:
         return Explanation(Level.DEGRADED, cause, list(evidence), steps)
 
 
-async def find_holding(
+async def find_blocking_transaction(
     calls: InternalCalls, context: CallContext, positions: Sequence[BlockedPosition]
 ) -> HangingTransaction | None:
     """Return the long-running transaction that blocks readers at any of `positions`.

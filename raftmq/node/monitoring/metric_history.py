@@ -49,11 +49,11 @@ class MetricHistory:
             if interval >= first:
                 for name, value in values.items():
                     columns[name][interval - first] = value
-        return history_of(last, columns)
+        return build_history_proto(last, columns)
 
 
 def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
-    with_intervals = [(_interval(history), history) for history in histories if history.series]
+    with_intervals = [(_last_interval_number(history), history) for history in histories if history.series]
     if not with_intervals:
         return monitoring_pb2.History()
     last = max(interval for interval, _ in with_intervals)
@@ -67,7 +67,7 @@ def join(histories: Iterable[monitoring_pb2.History]) -> monitoring_pb2.History:
                 if back > length:
                     break
                 column[-back] = _merge_values(series.name, column[-back], value)
-    return history_of(last, columns)
+    return build_history_proto(last, columns)
 
 
 def _merge_values(name: str, first: float, other: float) -> float:
@@ -76,11 +76,11 @@ def _merge_values(name: str, first: float, other: float) -> float:
     return max(first, other) if name in MAXIMA else first + other
 
 
-def _interval(history: monitoring_pb2.History) -> int:
+def _last_interval_number(history: monitoring_pb2.History) -> int:
     return history.until.ToMilliseconds() // INTERVAL_MS
 
 
-def history_of(last: int, columns: Mapping[str, list[float]]) -> monitoring_pb2.History:
+def build_history_proto(last: int, columns: Mapping[str, list[float]]) -> monitoring_pb2.History:
     history = monitoring_pb2.History(
         series=[monitoring_pb2.Series(name=name, values=values) for name, values in sorted(columns.items())]
     )

@@ -7,12 +7,12 @@ import time
 from collections.abc import Sequence
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import is_own
+from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.health import protobuf_conversion
-from raftmq.health.assessment import Level, Snapshot, health, warnings
+from raftmq.health.assessment import ClusterSnapshot, Level, health, warnings
 from raftmq.health.merge_reports import Survey
 from raftmq.health.tls_migration import progress
 from raftmq.health.types import ClusterDescription, ClusterNodeDescription
@@ -40,7 +40,7 @@ class ClusterSnapshots:
         self._without_topics = without_topics
         self._nodes = nodes
         self._dispatcher = dispatcher
-        self._snapshot_task: asyncio.Task[Snapshot] | None = None
+        self._snapshot_task: asyncio.Task[ClusterSnapshot] | None = None
         self._fresh_until = 0.0
 
     @property
@@ -52,7 +52,7 @@ class ClusterSnapshots:
         """Discard the cached cluster snapshot, so that the next request builds a new one even if that is expensive."""
         self._fresh_until = 0.0
 
-    async def get(self) -> Snapshot:
+    async def get(self) -> ClusterSnapshot:
         """Return a recent snapshot. Concurrent callers share it."""
         loop = asyncio.get_running_loop()
         if self._snapshot_task is None or (self._snapshot_task.done() and loop.time() >= self._fresh_until):
@@ -60,10 +60,10 @@ class ClusterSnapshots:
             self._snapshot_task = asyncio.create_task(self._take_snapshot(), name="cluster-snapshot")
         return await asyncio.shield(self._snapshot_task)
 
-    async def _take_snapshot(self) -> Snapshot:
+    async def _take_snapshot(self) -> ClusterSnapshot:
         loop = asyncio.get_running_loop()
         nodes = self._nodes.with_me()
-        answers = await asyncio.gather(*map(self._describe, nodes))
+        answers = await asyncio.gather(*map(self._fetch_cluster_description, nodes))
         silent = [node for node, answer in zip(nodes, answers, strict=True) if isinstance(answer, str)]
         accepted = await asyncio.gather(*[self._nodes.accepts(node) for node in silent])
         hanging = frozenset(node for node, is_there in zip(silent, accepted, strict=True) if is_there)
@@ -72,7 +72,7 @@ class ClusterSnapshots:
         self._fresh_until = loop.time() + max(KEPT_S, cpu_s / SHARE)
         return snapshot
 
-    async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
+    async def _fetch_cluster_description(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
         """Return a node's DescribeCluster response, or the reason why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.for_new_call(ASK_WITHIN_MS, NODE, wait_for_leader=False)
@@ -87,7 +87,7 @@ class ClusterSnapshots:
 
 def _merge_into_snapshot(
     answers: dict[NodeId, cluster_pb2.DescribeClusterResponse | str], hanging: frozenset[int]
-) -> tuple[Snapshot, float]:
+) -> tuple[ClusterSnapshot, float]:
     """Merge the nodes' responses into a cluster snapshot, and return it with the CPU time that this took, in seconds.
 
     Elapsed time would overstate the cost on a busy machine.
@@ -102,14 +102,16 @@ def _merge_into_snapshot(
     }
     survey = Survey(views, silent, dict.fromkeys(views, ()) | dict.fromkeys(silent), hanging)
     unready = {node: view.view.unready for node, view in views.items() if view.view is not None}
-    return Snapshot(survey.cluster, survey.replicas, unready, survey), time.thread_time() - began
+    return ClusterSnapshot(survey.cluster, survey.replicas, unready, survey), time.thread_time() - began
 
 
-def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
+def build_overview(
+    snapshot: ClusterSnapshot, usages: Sequence[monitoring_pb2.NodeUsage]
+) -> monitoring_pb2.GetOverviewResponse:
     """Build the cluster overview response from a snapshot, leaving out the header, history and consumer lag."""
     state = health(snapshot)
     cluster = snapshot.cluster
-    topics = [topic for topic in cluster.topics if not is_own(topic.name)]
+    topics = [topic for topic in cluster.topics if not is_internal_topic_name(topic.name)]
     return monitoring_pb2.GetOverviewResponse(
         cluster_name=cluster.name,
         level=LEVELS[state.level],
@@ -121,28 +123,28 @@ def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> 
     )
 
 
-def notices(snapshot: Snapshot) -> list[str]:
-    return [*warnings(snapshot), *filter(None, [str(progress(snapshot.views) or "")])]
+def notices(snapshot: ClusterSnapshot) -> list[str]:
+    return [*warnings(snapshot), *filter(None, [str(progress(snapshot.node_views) or "")])]
 
 
 def node_overviews(
-    snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
+    snapshot: ClusterSnapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
 ) -> list[monitoring_pb2.NodeOverview]:
     """Describe the cluster's nodes, ordered by host, followed by the nodes that are not members yet."""
     by_node = {usage.node_id: usage for usage in usages}
     nodes = [process for host in snapshot.hosts.values() for process in host]
-    outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
-    return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
-        monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.away else "outside")
+    outside = sorted({*snapshot.silent, *snapshot.node_views} - {node.info.node_id for node in nodes})
+    return [_node_overview(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
+        monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.unreachable_nodes else "outside")
         for number in outside
     ]
 
 
-def _node(
-    snapshot: Snapshot, node: ClusterNodeDescription, usage: monitoring_pb2.NodeUsage | None
+def _node_overview(
+    snapshot: ClusterSnapshot, node: ClusterNodeDescription, usage: monitoring_pb2.NodeUsage | None
 ) -> monitoring_pb2.NodeOverview:
     number = node.info.node_id
-    view = snapshot.views.get(node.info.node_id)
+    view = snapshot.node_views.get(node.info.node_id)
     return monitoring_pb2.NodeOverview(
         node_id=number,
         address=f"{node.info.host}:{node.info.port}",
@@ -156,11 +158,11 @@ def _node(
     )
 
 
-def node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
+def node_state(snapshot: ClusterSnapshot, node: ClusterNodeDescription) -> str:
     """Return the node's state, as ``NodeOverview.state`` defines it."""
     number = node.info.node_id
     if number in snapshot.silent:
-        return "away" if number in snapshot.away else "unheard"
+        return "away" if number in snapshot.unreachable_nodes else "unheard"
     if node.leaving:
         return "drained"
     return "fenced" if node.info.fenced else "up"

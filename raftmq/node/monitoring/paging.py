@@ -38,10 +38,12 @@ def slice_page(request: ListRequest, rows: list[Row]) -> list[Row]:
 
 def sort_by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
     """Sort `rows` by the request's `sort_by`, keeping the order of ties, and return the requested page."""
-    return slice_page(request, sorted(rows, key=lambda row: _column(row, request.sort_by), reverse=request.descending))
+    return slice_page(
+        request, sorted(rows, key=lambda row: _column_sort_value(row, request.sort_by), reverse=request.descending)
+    )
 
 
-def page(
+def sort_and_page(
     request: ActivityRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
 ) -> list[Row]:
     """Sort `rows` in the order that the request asks for, and return the requested page. `name` and `busiest` are the
@@ -55,7 +57,7 @@ def page(
     return slice_page(request, ordered)
 
 
-def _column(row: Any, field: str) -> Any:
+def _column_sort_value(row: Any, field: str) -> Any:
     value = getattr(row, field)
     if field == "ready":
         return value + row.unseen + row.waiting

@@ -33,21 +33,21 @@ class Scan:
         """Prepare to scan one partition. `search` must have exactly one offset range, with an end offset. `deadline` is
         in event loop time.
         """
-        self._search = search
+        self._search_request = search
         self._read = read
         self._deadline = deadline
-        self._key = search.key if search.HasField("key") else None
-        self._text = search.text.encode()
+        self._wanted_key = search.key if search.HasField("key") else None
+        self._wanted_text = search.text.encode()
         self._bytes = 0
 
     async def run(self) -> monitoring_pb2.ScanPartitionResponse:
-        search = self._search
-        limit = self._search.limit or LIMIT
+        search = self._search_request
+        limit = self._search_request.limit or LIMIT
         response = monitoring_pb2.ScanPartitionResponse(rest=search.ranges[0])
         rest = response.rest
         step = STEP_FIRST
         left = search.newest or NEWEST
-        is_listing = self._key is None and not self._text
+        is_listing = self._wanted_key is None and not self._wanted_text
         while rest.first < rest.end and left and len(response.records) < limit:
             size = min(step, left, rest.end - rest.first)
             first = rest.first if search.oldest_first else rest.end - size
@@ -97,9 +97,9 @@ class Scan:
         return matches, searched
 
     def _matches_filter(self, record: types_pb2.Record) -> bool:
-        if self._key is not None and not (record.key == self._key and record.HasField("key")):
+        if self._wanted_key is not None and not (record.key == self._wanted_key and record.HasField("key")):
             return False
-        return not self._text or has_text(record, self._text)
+        return not self._wanted_text or has_text(record, self._wanted_text)
 
     def _to_found_record(self, stored: types_pb2.StoredRecord) -> monitoring_pb2.FoundRecord:
         size = len(stored.record.value)
@@ -107,9 +107,11 @@ class Scan:
         shown = types_pb2.StoredRecord(
             offset=stored.offset,
             append_time_ms=stored.append_time_ms,
-            record=preview(stored.record, self._search.preview_bytes),
+            record=record_preview(stored.record, self._search_request.preview_bytes),
         )
-        return monitoring_pb2.FoundRecord(partition=self._search.ranges[0].partition, record=shown, value_bytes=size)
+        return monitoring_pb2.FoundRecord(
+            partition=self._search_request.ranges[0].partition, record=shown, value_bytes=size
+        )
 
 
 def has_text(record: types_pb2.Record, text: bytes) -> bool:
@@ -117,7 +119,7 @@ def has_text(record: types_pb2.Record, text: bytes) -> bool:
     return text in record.value or text in record.key or any(text in header.value for header in record.headers)
 
 
-def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
+def record_preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
     """Return the first `size` bytes of the key and value, without headers. A size of 0 returns `record` whole."""
     if not size:
         return record
@@ -140,7 +142,7 @@ def truncate_scan(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, olde
         del scan.records[kept:]
 
 
-def page(
+def merge_into_page(
     scans: Sequence[monitoring_pb2.ScanPartitionResponse], limit: int, *, oldest_first: bool
 ) -> monitoring_pb2.SearchRecordsResponse:
     """Return the first `limit` records of all `scans` by time, and where to continue. This modifies `scans`."""

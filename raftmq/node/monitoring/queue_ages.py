@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raftmq.common.ids import GroupId, Offset
 from raftmq.errors import RaftmqError
 from raftmq.node.monitoring.metric_history import INTERVAL_MS
-from raftmq.node.monitoring.queue_progress import Backlog
+from raftmq.node.monitoring.queue_progress import BacklogSample
 from raftmq.node.monitoring.queue_trends import Key
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import Visibility
@@ -21,7 +21,7 @@ from raftmq.node.scheduling.scheduler import pause
 READERS = 4
 
 
-class _Oldest(NamedTuple):
+class _OldestMessage(NamedTuple):
     offset: int
     since_ms: int
     sampled_ms: int
@@ -35,9 +35,9 @@ class QueueAges:
     def __init__(self, replicas: LocalReplicas, local_partitions: LocalPartitions) -> None:
         self._replicas = replicas
         self._local_partitions = local_partitions
-        self._oldest_by_queue: dict[Key, _Oldest] = {}
+        self._oldest_by_queue: dict[Key, _OldestMessage] = {}
 
-    def age_ms(self, key: Key, now: Backlog, wall_ms: int) -> int:
+    def age_ms(self, key: Key, now: BacklogSample, wall_ms: int) -> int:
         """Return the age of the oldest message. If that has changed since the last sample, return the age it had."""
         sample = self._oldest_by_queue.get(key)
         if sample is None or now.oldest is None:
@@ -47,7 +47,7 @@ class QueueAges:
     def is_scheduled(self, key: Key) -> bool:
         return key in self._oldest_by_queue and self._oldest_by_queue[key].is_scheduled
 
-    async def refresh(self, backlogs: Mapping[Key, Backlog], wall_ms: int) -> None:
+    async def refresh(self, backlogs: Mapping[Key, BacklogSample], wall_ms: int) -> None:
         """Read the append times that are missing, for at most half an interval. The others are first next time."""
         oldest = {key: now.oldest for key, now in backlogs.items() if now.oldest is not None}
         self._oldest_by_queue = {
@@ -68,7 +68,7 @@ class QueueAges:
                 is_unread = now.oldest == now.unread_from
                 appended_ms, is_scheduled = await self._read(GroupId(key[1]), oldest[key], is_unread)
                 if appended_ms:
-                    self._oldest_by_queue[key] = _Oldest(
+                    self._oldest_by_queue[key] = _OldestMessage(
                         oldest[key], max(appended_ms, now.due_ms), wall_ms, is_scheduled
                     )
 

@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, history_of
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, build_history_proto
 from raftmq.v1 import monitoring_pb2
 
 
@@ -27,7 +27,7 @@ _UNKNOWN = QueueLevels(*[math.nan] * len(QueueLevels._fields))
 _WIDTH = len(_UNKNOWN)
 
 
-class _Changes:
+class _SampleSeries:
     """The samples of one queue. Only changes are stored, so an idle queue takes almost no memory."""
 
     __slots__ = ("intervals", "latest", "values")
@@ -61,26 +61,26 @@ class QueueHistory:
     """
 
     def __init__(self) -> None:
-        self._changes: dict[int, _Changes] = {}
-        self._interval = 0
+        self._series_by_queue: dict[int, _SampleSeries] = {}
+        self._current_interval = 0
 
     def add(self, wall_ms: int, levels: Mapping[int, QueueLevels]) -> None:
-        interval = self._interval = wall_ms // INTERVAL_MS
-        for queue in levels.keys() - self._changes.keys():
-            self._changes[queue] = _Changes()
-        for queue, changes in list(self._changes.items()):
+        interval = self._current_interval = wall_ms // INTERVAL_MS
+        for queue in levels.keys() - self._series_by_queue.keys():
+            self._series_by_queue[queue] = _SampleSeries()
+        for queue, changes in list(self._series_by_queue.items()):
             changes.add(interval, levels.get(queue, _UNKNOWN))
             if changes.latest is _UNKNOWN and len(changes.intervals) == 1:
-                del self._changes[queue]
+                del self._series_by_queue[queue]
 
     def latest(self, queue: int) -> QueueLevels | None:
-        changes = self._changes.get(queue)
+        changes = self._series_by_queue.get(queue)
         return None if changes is None or changes.latest is _UNKNOWN else changes.latest
 
     def to_proto(self, queue: int) -> monitoring_pb2.History:
-        if (changes := self._changes.get(queue)) is None:
+        if (changes := self._series_by_queue.get(queue)) is None:
             return monitoring_pb2.History()
-        first = max(changes.intervals[0], self._interval - SAMPLES + 1)
-        rows = [changes.at(interval) for interval in range(first, self._interval + 1)]
+        first = max(changes.intervals[0], self._current_interval - SAMPLES + 1)
+        rows = [changes.at(interval) for interval in range(first, self._current_interval + 1)]
         columns = {name: [row[column] for row in rows] for column, name in enumerate(QueueLevels._fields)}
-        return history_of(self._interval, columns)
+        return build_history_proto(self._current_interval, columns)

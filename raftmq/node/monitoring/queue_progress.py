@@ -1,7 +1,7 @@
 """Finds out whether a queue keeps its promises in a partition, and if not, why.
 
-The leader takes a `Backlog` of each queue every ten seconds. Everything here is derived from those samples, so it is
-the same for every protocol and for transient queues. A new leader starts to count from its first sample.
+The leader takes a `BacklogSample` of each queue every ten seconds. Everything here is derived from those samples, so it
+is the same for every protocol and for transient queues. A new leader starts to count from its first sample.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ State: TypeAlias = monitoring_pb2.QueueState.ValueType
 KeyT = TypeVar("KeyT")
 
 
-class Promise(NamedTuple):
+class QueueExpectations(NamedTuple):
     """What a queue's settings declare to be normal."""
 
     wait_ms: int = QueueSettings().alert_after_ms
@@ -44,7 +44,7 @@ class Promise(NamedTuple):
     """Whether the waiting messages will expire, and then go to another queue."""
 
 
-class Suspect(NamedTuple):
+class SuspectMessage(NamedTuple):
     """A message that has been in flight, or failing, since `since_ms`. That time is 0 if it is not recorded."""
 
     offset: int
@@ -55,10 +55,10 @@ class Suspect(NamedTuple):
     """The time at which its lease ends, if it is in flight and has one."""
 
 
-class Backlog(NamedTuple):
+class BacklogSample(NamedTuple):
     """One sample of a queue in one partition. It stays valid until the partition applies another entry."""
 
-    promise: Promise = Promise()
+    promise: QueueExpectations = QueueExpectations()
     delivered: int = 0
     acknowledged: int = 0
     returned: int = 0
@@ -75,8 +75,8 @@ class Backlog(NamedTuple):
     """The offset of the oldest message that is ready, waiting or in flight."""
     due_ms: int = 0
     """The time for which the oldest message was scheduled, or 0."""
-    held: Suspect | None = None
-    failing: Suspect | None = None
+    held: SuspectMessage | None = None
+    failing: SuspectMessage | None = None
 
     @property
     def has_work(self) -> bool:
@@ -93,7 +93,7 @@ class ProgressSummary(NamedTuple):
 
     state: State = monitoring_pb2.QUEUE_STATE_HEALTHY
     lasting_ms: int = 0
-    suspect: Suspect | None = None
+    suspect: SuspectMessage | None = None
     is_held: bool = False
     """Whether `suspect` is held by a consumer, rather than failing."""
     unattended_ms: int = 0
@@ -108,7 +108,7 @@ class ProgressSummary(NamedTuple):
 _HEALTHY = ProgressSummary()
 
 
-class _Totals(NamedTuple):
+class _MessageTotals(NamedTuple):
     unserved: int
     """The arrivals minus the acknowledgements. Neither a prefetch buffer nor an expiry hides a message from it."""
     acknowledged: int
@@ -116,12 +116,12 @@ class _Totals(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Past:
+class _ProgressHistory:
     """The history of a queue in one partition. Times are on `clock_ms`, which advances one interval per sample, so
     that a pause of the node or a step of the wall clock raises no alert.
     """
 
-    backlog: Backlog
+    backlog: BacklogSample
     clock_ms: int = 2 * WINDOW_MS
     stalled_ms: int = 0
     """How long the queue has had work and no acknowledgement."""
@@ -139,7 +139,7 @@ class _Past:
     term_ms: int = 0
     """The longest lease that was seen on that message. A consumer can ask for more than the queue's default."""
     failing_ms: int = 0
-    totals: deque[_Totals] = field(default_factory=lambda: deque(maxlen=_TREND_SAMPLES_MAX + 1))
+    totals: deque[_MessageTotals] = field(default_factory=lambda: deque(maxlen=_TREND_SAMPLES_MAX + 1))
     working_ms: int = 0
     """How long the queue has had work. Consumers that sometimes empty it are not too few."""
     behind_ms: int = 0
@@ -152,10 +152,10 @@ class _Past:
     """The longest acceptable wait, including the pause that a rate limit needs."""
 
     @property
-    def _usual_ms(self) -> int:
+    def _usual_ack_pause_limit_ms(self) -> int:
         return 3 * median_low(self.pauses)
 
-    def add(self, now: Backlog, wall_ms: int) -> None:
+    def add(self, now: BacklogSample, wall_ms: int) -> None:
         before = self.backlog
         self.backlog = now
         self.clock_ms += INTERVAL_MS
@@ -167,7 +167,7 @@ class _Past:
         self._note_acknowledgements(before, now)
         self._note_deliveries(before, now)
         self._note_suspects(before, now, wall_ms)
-        self._note_trend(now)
+        self._note_backlog_growth(now)
         promise = now.promise
         self.wait_ms = promise.wait_ms + (round(1000 / promise.rate_per_s) if promise.rate_per_s else 0)
         is_active = bool(now.failing or self.failures) or self.clock_ms - max(self.lost_at, self.busy_at) <= WINDOW_MS
@@ -185,7 +185,7 @@ class _Past:
             return _HEALTHY
         return ProgressSummary(unattended_ms=self.clock_ms - first, discarded=self.discarded)
 
-    def _note_acknowledgements(self, before: Backlog, now: Backlog) -> None:
+    def _note_acknowledgements(self, before: BacklogSample, now: BacklogSample) -> None:
         if now.acknowledged != before.acknowledged:
             self.pauses.append(self.stalled_ms if before.in_flight else 0)
             self.stalled_ms = 0
@@ -199,7 +199,7 @@ class _Past:
         elif self.failures and self.clock_ms - self.failures[1] > WINDOW_MS:
             self.failures = None
 
-    def _note_deliveries(self, before: Backlog, now: Backlog) -> None:
+    def _note_deliveries(self, before: BacklogSample, now: BacklogSample) -> None:
         is_delay_queue = now.promise.forwards_expired and not now.acknowledged
         is_unread = now.unread_from is not None and now.unread_from == before.unread_from
         if now.in_flight or now.delivered != before.delivered or is_delay_queue:
@@ -210,7 +210,7 @@ class _Past:
         elif self.clock_ms - self.lost_at > WINDOW_MS:
             self.unattended = None
 
-    def _note_suspects(self, before: Backlog, now: Backlog, wall_ms: int) -> None:
+    def _note_suspects(self, before: BacklogSample, now: BacklogSample, wall_ms: int) -> None:
         if now.held and before.held and now.held[:3] == before.held[:3]:
             self.held_ms += INTERVAL_MS
         else:
@@ -220,12 +220,12 @@ class _Past:
         is_same = now.failing and before.failing and now.failing.offset == before.failing.offset
         self.failing_ms = self.failing_ms + INTERVAL_MS if is_same else 0
 
-    def _note_trend(self, now: Backlog) -> None:
+    def _note_backlog_growth(self, now: BacklogSample) -> None:
         """Count the time for which the unserved messages have grown in both halves of the window, as those of a burst
         or a batch do not.
         """
-        self.totals.append(_Totals(now.size + now.in_flight + now.lost, now.acknowledged, now.lost))
-        half = min(max(WINDOW_MS, self._usual_ms) // INTERVAL_MS, _TREND_SAMPLES_MAX) // 2
+        self.totals.append(_MessageTotals(now.size + now.in_flight + now.lost, now.acknowledged, now.lost))
+        half = min(max(WINDOW_MS, self._usual_ack_pause_limit_ms) // INTERVAL_MS, _TREND_SAMPLES_MAX) // 2
         self.working_ms = self.working_ms + INTERVAL_MS if now.has_work else 0
         is_behind = False
         if self.working_ms > 2 * half * INTERVAL_MS:
@@ -241,15 +241,15 @@ class _Past:
         """Judge the queue, whose oldest message is `oldest_ms` old."""
         wait_ms = self.wait_ms
         first, last = self.unattended or (0, 0)
-        return self._cause(wall_ms, wait_ms, oldest_ms)._replace(
+        return self._find_stall_cause(wall_ms, wait_ms, oldest_ms)._replace(
             unattended_ms=self.clock_ms - first if last - first >= wait_ms else 0,
             is_busy=self.clock_ms - self.busy_at < WINDOW_MS,
             discarded=self.discarded,
         )
 
-    def _cause(self, wall_ms: int, wait_ms: int, oldest_ms: int) -> ProgressSummary:
+    def _find_stall_cause(self, wall_ms: int, wait_ms: int, oldest_ms: int) -> ProgressSummary:
         now = self.backlog
-        timeout_ms = max(wait_ms, self._usual_ms)
+        timeout_ms = max(wait_ms, self._usual_ack_pause_limit_ms)
         is_stalled = self.stalled_ms >= timeout_ms
         if (suspect := now.failing) and suspect.failures >= (2 if is_stalled or suspect.blocks_key else FAILURES):
             lasting_ms = wall_ms - suspect.since_ms if suspect.since_ms else self.failing_ms
@@ -281,7 +281,7 @@ class _Past:
         return ProgressSummary()
 
 
-def _blocked_state_or(suspect: Suspect, otherwise: State) -> State:
+def _blocked_state_or(suspect: SuspectMessage, otherwise: State) -> State:
     return monitoring_pb2.QUEUE_STATE_BLOCKED_KEY if suspect.blocks_key else otherwise
 
 
@@ -289,17 +289,17 @@ class QueueProgress(Generic[KeyT]):
     """The progress of the queues that this node serves."""
 
     def __init__(self) -> None:
-        self._past: dict[KeyT, _Past] = {}
+        self._history_by_queue: dict[KeyT, _ProgressHistory] = {}
         self.latest: Mapping[KeyT, ProgressSummary] = {}
         """The results of the last sample, without idle queues."""
 
     def add(
-        self, wall_ms: int, seconds: float, backlogs: Mapping[KeyT, Backlog], age_ms: Callable[[KeyT], int]
+        self, wall_ms: int, seconds: float, backlogs: Mapping[KeyT, BacklogSample], age_ms: Callable[[KeyT], int]
     ) -> None:
         """Record samples that were taken `seconds` after the last ones, and forget the queues that are missing.
         `age_ms` returns the age of a queue's oldest message.
         """
-        past_by_key = self._past
+        past_by_key = self._history_by_queue
         latest = {}
         for key, now in backlogs.items():
             past = past_by_key.get(key)
@@ -311,7 +311,7 @@ class QueueProgress(Generic[KeyT]):
                     continue
             if past is None or not past.backlog.promise.wait_ms:  # The time of a pause does not count.
                 before = now if past is None else past.backlog
-                past = past_by_key[key] = _Past(
+                past = past_by_key[key] = _ProgressHistory(
                     before._replace(size=0, unread_from=None, oldest=None, held=None, failing=None)
                 )
             returned = max(0, now.returned - past.backlog.returned)
@@ -320,4 +320,4 @@ class QueueProgress(Generic[KeyT]):
             latest[key] = progress._replace(redelivered_per_s=returned / seconds)
         self.latest = latest
         if len(past_by_key) > len(backlogs):
-            self._past = {key: past_by_key[key] for key in backlogs}
+            self._history_by_queue = {key: past_by_key[key] for key in backlogs}

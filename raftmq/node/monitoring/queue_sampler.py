@@ -25,14 +25,14 @@ from raftmq.node.monitoring.metric_history import INTERVAL_MS
 from raftmq.node.monitoring.queue_ages import READERS, QueueAges
 from raftmq.node.monitoring.queue_backlog import backlog_of
 from raftmq.node.monitoring.queue_history import QueueHistory, QueueLevels
-from raftmq.node.monitoring.queue_progress import Backlog, ProgressSummary, QueueProgress, State
+from raftmq.node.monitoring.queue_progress import BacklogSample, ProgressSummary, QueueProgress, State
 from raftmq.node.monitoring.queue_trends import SAMPLES, Key, QueueSample, QueueTrends
-from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
+from raftmq.node.monitoring.stuck_queues import add_progress, finalize_queue_state
 from raftmq.node.monitoring.transient_queues import TransientQueues
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.driver import log_tick_now
 from raftmq.node.queues.leader_lookup import LocalQueues
-from raftmq.node.queues.read_ahead import STEP_AHEAD, has_room
+from raftmq.node.queues.read_ahead import STEP_AHEAD, may_read_ahead
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import connections_pb2, monitoring_pb2
@@ -55,7 +55,7 @@ class _QueueReading(NamedTuple):
     sample: QueueSample
     levels: QueueLevels
     """The queue's backlog. The rates are 0."""
-    backlog: Backlog
+    backlog: BacklogSample
 
 
 class QueueSampler:
@@ -73,7 +73,7 @@ class QueueSampler:
         self.transient = TransientQueues()
         self.ask_cluster: Callable[[str], Awaitable[Iterable[monitoring_pb2.QueueActivity]]] | None = None
         """Returns the cluster's rows of a topic's queues, or of all queues. The Monitoring service sets it."""
-        self._deserted: set[tuple[str, str]] = set()
+        self._queues_without_consumers: set[tuple[str, str]] = set()
         """The queues with several partitions that, according to the whole cluster, have no consumer."""
         self._local_queues = local_queues
         self._replicas = replicas
@@ -81,16 +81,16 @@ class QueueSampler:
         self._clock = clock
         self.history = QueueHistory()
         self._connections = connections
-        self._acknowledged: Mapping[tuple[int, int], int] = {}
+        self._last_ack_counts: Mapping[tuple[int, int], int] = {}
         """The acknowledgement counts at the last sample, by queue group and Raft group."""
         self._readings: dict[GroupId, tuple[int, list[_QueueReading]]] = {}
         """The applied index and the queue groups of each partition that this node led at the last sample."""
-        self._read_in: MetadataImage | None = None
+        self._last_sample_image: MetadataImage | None = None
         self._trends = QueueTrends()
         self._progress = QueueProgress[Key]()
         self._ages = QueueAges(replicas, local_partitions)
-        self._sampled: Mapping[tuple[int, int], _QueueReading] = {}
-        self._backlogs: Mapping[tuple[int, int], Backlog] = {}
+        self._readings_by_queue: Mapping[tuple[int, int], _QueueReading] = {}
+        self._backlogs: Mapping[tuple[int, int], BacklogSample] = {}
 
     def sample(self, seconds: float, published: Mapping[str, float]) -> int:
         """Take a sample `seconds` after the last one, and return the number of dead letters. `published` has the
@@ -98,7 +98,7 @@ class QueueSampler:
         """
         readings = self._read_queues()
         self._trends.add({reading.key: reading.sample for reading in readings})
-        self._sampled = {reading.key: reading for reading in readings}
+        self._readings_by_queue = {reading.key: reading for reading in readings}
         self._backlogs = {reading.key: reading.backlog for reading in readings}
         wall_ms = self._clock.wall_ms()
         self._progress.add(
@@ -108,12 +108,12 @@ class QueueSampler:
         self._add_history(readings, seconds, published)
         return sum(reading.sample.parked for reading in readings)
 
-    async def complete(self) -> None:
+    async def complete_last_sample(self) -> None:
         """Add what the last sample could not know without reading the log or asking other nodes."""
         await self._ages.refresh(self._backlogs, self._clock.wall_ms())
-        await asyncio.gather(self._read_unread(), self._confirm_deserted())
+        await asyncio.gather(self._read_past_scheduled(), self._confirm_no_consumers())
 
-    async def _read_unread(self) -> None:
+    async def _read_past_scheduled(self) -> None:
         """Have queues without consumers read past their scheduled messages, so that these do not count as ready."""
         if self._local_queues is None:
             return
@@ -131,13 +131,13 @@ class QueueSampler:
             while unread:
                 key = unread.pop()
                 record = image.queue_groups.get(key[0])
-                topic = image.topics.get(self._sampled[key].topic)
+                topic = image.topics.get(self._readings_by_queue[key].topic)
                 replica = self._replicas.led_replicas.get(GroupId(key[1]))
                 if record is None or topic is None or topic.mirror_source or replica is None:
                     continue
                 with suppress(RaftmqError):  # The unread messages then count as ready.
                     calls, end = await local_queues.group(replica.id, record), replica.machine.last_stable_offset
-                    while (state := calls.state) and state.frontier < end and not state.ready and has_room(state):
+                    while (state := calls.state) and state.frontier < end and not state.ready and may_read_ahead(state):
                         await calls.enqueue_step(state, min(end, state.frontier + STEP_AHEAD))
 
         if unread:
@@ -145,15 +145,15 @@ class QueueSampler:
                 async with asyncio.timeout(INTERVAL_MS / 4000):
                     await asyncio.gather(*(read(self._local_queues) for _ in range(READERS)))
 
-    async def _confirm_deserted(self) -> None:
+    async def _confirm_no_consumers(self) -> None:
         """Ask the cluster about unattended queues whose consumers may be busy with another node's partitions."""
         latest = self._progress.latest
-        topics = {self._sampled[key].topic for key, progress in latest.items() if progress.unattended_ms}
+        topics = {self._readings_by_queue[key].topic for key, progress in latest.items() if progress.unattended_ms}
         topics = {topic for topic in topics if self._is_partitioned(topic)}
         rows: Iterable[monitoring_pb2.QueueActivity] = ()
         if topics and self.ask_cluster is not None:
             rows = await self.ask_cluster(topics.pop() if len(topics) == 1 else "")
-        self._deserted = {(row.topic, row.group) for row in rows if row.HasField("unattended_for")}
+        self._queues_without_consumers = {(row.topic, row.group) for row in rows if row.HasField("unattended_for")}
 
     def _is_partitioned(self, name: str) -> bool:
         topic = self._controller.image.topics.get(name)
@@ -164,9 +164,9 @@ class QueueSampler:
         is read again only if it has applied an entry or the metadata has changed.
         """
         image = self._controller.image
-        before = self._readings if image is self._read_in else {}
+        before = self._readings if image is self._last_sample_image else {}
         self._readings = {}
-        self._read_in = image
+        self._last_sample_image = image
         readings: list[_QueueReading] = []
         for group_id, replica in self._replicas.led_replicas.items():
             cached = before.get(group_id)
@@ -182,16 +182,16 @@ class QueueSampler:
         ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
         levels = QueueLevels(ready + len(group.waiting), group.leases.outstanding, 0, 0)
         topic = self._controller.image.groups[replica.id][0]
-        sample = self._sample(key, group)
+        sample = self._sample_dead_letters(key, group)
         return _QueueReading(key, topic, sample, levels, self._backlog(key, group, machine, replica))
 
-    def _backlog(self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica) -> Backlog:
+    def _backlog(self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica) -> BacklogSample:
         unseen = replica.extents.hidden.visible(group.frontier, machine.last_stable_offset)
         tick_zero_ms = self._clock.wall_ms() - log_tick_now(replica, machine, self._clock)
         return backlog_of(group, self._controller.image.queue_groups[key[0]].settings, unseen, tick_zero_ms)
 
     def _add_history(self, readings: Sequence[_QueueReading], seconds: float, published: Mapping[str, float]) -> None:
-        before = self._acknowledged
+        before = self._last_ack_counts
         acknowledged = {}
         levels: dict[int, QueueLevels] = {}
         for key, topic, _, queue_levels, backlog in readings:
@@ -206,7 +206,7 @@ class QueueSampler:
                 unacknowledged=total.unacknowledged + queue_levels.unacknowledged,
                 acknowledged_per_s=total.acknowledged_per_s + max(0, more) / seconds,
             )
-        self._acknowledged = acknowledged
+        self._last_ack_counts = acknowledged
         self.history.add(self._clock.wall_ms(), levels)
 
     def gauges(self) -> dict[tuple[str, str], tuple[State, int]]:
@@ -221,17 +221,17 @@ class QueueSampler:
         for key, latest in self._progress.latest.items():
             if (group_record := queues.get(key[0])) is None:
                 continue
-            place = self._sampled[key].topic, group_record.name
+            place = self._readings_by_queue[key].topic, group_record.name
             ages_ms[place] = max(ages_ms.get(place, 0), self._ages.age_ms(key, self._backlogs[key], wall_ms))
             is_suspect = latest.unattended_ms or latest.state != monitoring_pb2.QUEUE_STATE_HEALTHY
             if is_suspect and (replica := led.get(GroupId(key[1]))) is not None:
-                for part in (self._part(*queue) for queue in self._queues_of(replica) if queue[0] == key):
+                for part in (self._partition_activity(*queue) for queue in self._queues_of(replica) if queue[0] == key):
                     if (row := rows.setdefault(place, part)) is not part:
-                        add_queue(row, part)
+                        add_queue_counts(row, part)
         gauges = {place: (monitoring_pb2.QUEUE_STATE_HEALTHY, age_ms) for place, age_ms in ages_ms.items()}
         for place, row in rows.items():
-            row.is_busy |= self._is_partitioned(row.topic) and place not in self._deserted
-            settle_state(row)
+            row.is_busy |= self._is_partitioned(row.topic) and place not in self._queues_without_consumers
+            finalize_queue_state(row)
             gauges[place] = row.state, ages_ms[place]
         for _, row in self.transient.stuck_queues():
             gauges[row.topic, row.group] = row.state, row.oldest_age.ToMilliseconds()
@@ -246,16 +246,16 @@ class QueueSampler:
         for key, group, machine, replica in self._led_queues():
             if topic not in ("", image.groups[replica.id][0]):
                 continue
-            part = self._part(key, group, machine, replica)
+            part = self._partition_activity(key, group, machine, replica)
             if (row := rows.setdefault((part.topic, part.group), part)) is not part:
-                add_queue(row, part)
+                add_queue_counts(row, part)
             elif (levels := self.history.latest(key[0])) is not None:
                 row.published_per_s = levels.published_per_s
                 row.acknowledged_per_s = levels.acknowledged_per_s
         self._add_consumers(rows)
         return list(rows.values())
 
-    def _part(
+    def _partition_activity(
         self, key: Key, group: QueueGroup, machine: PartitionMachine, replica: Replica
     ) -> monitoring_pb2.QueueActivity:
         """Return the current counts of a queue in one partition, and what its samples have shown."""
@@ -276,12 +276,12 @@ class QueueSampler:
             delayed=counts.delayed,
             parked=counts.parked,
             unseen=replica.extents.hidden.visible(counts.frontier, machine.next_offset),
-            parked_lately=self._trends.recently_parked(key, self._sample(key, group)),
+            parked_lately=self._trends.recent_dead_letter_count(key, self._sample_dead_letters(key, group)),
             open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
             workers=() if group_record.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
         )
         if counts.parked and group_record.settings.dead_letter_remove and group_record.settings.has_dead_letters:
-            first = group.parked.get(next(group.offsets_in(RecordState.PARKED)))
+            first = group.parked.get(next(group.offsets_in_state(RecordState.PARKED)))
             part.forwarding = counts.parked if first is not None and wall_ms - first.wall_ms < FORWARDING_MS else 0
         latest = self._progress.latest.get(key)
         if latest is not None:
@@ -337,12 +337,12 @@ class QueueSampler:
                 holder.oldest_unacknowledged.FromMilliseconds(now_ms - oldest_ms[worker])
                 yield holder
 
-    def _sample(self, key: Key, group: QueueGroup) -> QueueSample:
+    def _sample_dead_letters(self, key: Key, group: QueueGroup) -> QueueSample:
         parked = len(group.parked.offsets)
         recent = list[int]()
         if not self._trends.is_tracked(key):
             now_ms = self._clock.wall_ms()
-            letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
+            letters = map(group.parked.get, islice(group.offsets_in_state(RecordState.PARKED), LETTERS_DATED))
             ages = ((now_ms - letter.wall_ms) // INTERVAL_MS for letter in letters if letter is not None)
             recent = [age for age in ages if age < SAMPLES]
         return QueueSample(parked, recent)
@@ -364,7 +364,7 @@ class QueueSampler:
                     yield (queue_id, replica.id), group, machine, replica
 
 
-def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
+def add_queue_counts(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
     """Add one node's message counts for a queue, `part`, to the totals in `row`, which cover other partitions."""
     for column in _SUMMED:
         setattr(row, column, getattr(row, column) + getattr(part, column))

@@ -31,20 +31,20 @@ class QueueTrends:
     """
 
     def __init__(self) -> None:
-        self._parked: dict[Key, deque[int]] = {}
+        self._dead_letter_counts: dict[Key, deque[int]] = {}
 
     def add(self, samples: Mapping[Key, QueueSample]) -> None:
         """Record `samples`, and forget the queues that are not among them."""
-        self._parked = {key: self._parked.get(key) or deque(maxlen=SAMPLES) for key in samples}
+        self._dead_letter_counts = {key: self._dead_letter_counts.get(key) or deque(maxlen=SAMPLES) for key in samples}
         for key, sample in samples.items():
-            parked = self._parked[key]
+            parked = self._dead_letter_counts[key]
             if not parked:
                 parked.extend(sample.parked - sum(age < ago for age in sample.recent) for ago in range(SAMPLES, 0, -1))
             parked.append(sample.parked)
 
     def is_tracked(self, key: Key) -> bool:
-        return key in self._parked
+        return key in self._dead_letter_counts
 
-    def recently_parked(self, key: Key, now: QueueSample) -> int:
-        parked = self._parked.get(key)
+    def recent_dead_letter_count(self, key: Key, now: QueueSample) -> int:
+        parked = self._dead_letter_counts.get(key)
         return len(now.recent) if parked is None else max(0, now.parked - min(parked))

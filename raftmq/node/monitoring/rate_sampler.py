@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees, allow_everything
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.histogram import Spread
+from raftmq.common.histogram import HistogramSnapshot
 from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -25,7 +25,7 @@ from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.monitoring.alerts import note
+from raftmq.node.monitoring.alerts import count_affected_partition
 from raftmq.node.monitoring.group_diagnostics import BEHIND_MS, is_stuck
 from raftmq.node.monitoring.metric_history import INTERVAL_MS, MetricHistory
 from raftmq.node.monitoring.queue_sampler import QueueSampler
@@ -44,7 +44,7 @@ ACKNOWLEDGED_WITHIN = 0.99
 
 
 @frozen
-class Usage:
+class ResourceUsage:
     """The resource usage of this process. Sizes are in bytes."""
 
     cpu_s: float = 0.0
@@ -55,7 +55,7 @@ class Usage:
 
 
 @frozen
-class Rates:
+class TopicRates:
     """Per-second traffic of one topic on this node."""
 
     records_in: float
@@ -67,7 +67,7 @@ class Rates:
 RATES = ("records_in", "bytes_in", "records_out", "bytes_out")
 
 
-class Activity:
+class ActivitySampler:
     """Samples this node's activity while ``run`` runs. `measure` returns the CPU, memory and disk usage of the
     process."""
 
@@ -80,7 +80,7 @@ class Activity:
         clock: Clock,
         traffic: Traffic | None = None,
         lags: KnownLags = tuple,
-        measure: Callable[[], Usage] = Usage,
+        measure: Callable[[], ResourceUsage] = ResourceUsage,
         connections: ConnectionTable | None = None,
         local_queues: LocalQueues | None = None,
     ) -> None:
@@ -95,12 +95,12 @@ class Activity:
         self._lags = lags
         self._clock = clock
         self._started_ms = clock.wall_ms()
-        self._usage = Usage()
-        self._counted: Mapping[str, tuple[int, int, int, int]] = {}
+        self._usage = ResourceUsage()
+        self._traffic_totals_by_topic: Mapping[str, tuple[int, int, int, int]] = {}
         """Records and bytes in and out since the start, by topic."""
-        self._latencies: Sequence[int] = ()
+        self._last_ack_latency_buckets: Sequence[int] = ()
         self._sampled_at = clock.tick()
-        self.rates: Mapping[str, Rates] = {}
+        self.rates: Mapping[str, TopicRates] = {}
         """Traffic by topic over the last interval, omitting idle topics."""
 
     async def run(self) -> None:
@@ -109,7 +109,7 @@ class Activity:
         while True:
             await asyncio.sleep((INTERVAL_MS - self._clock.wall_ms() % INTERVAL_MS) / 1000 + 0.001)
             self.sample()
-            await self.queues.complete()
+            await self.queues.complete_last_sample()
 
     def sample(self) -> None:
         """Take one sample. This costs microseconds per active topic, and much less per idle queue."""
@@ -117,33 +117,33 @@ class Activity:
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
         image = self._controller.image
-        produced = by_topic(self._traffic.produced, image)
-        fetched = by_topic(self._traffic.fetched, image)
-        before = self._counted
-        self._counted = {
+        produced = sum_traffic_by_topic(self._traffic.produced, image)
+        fetched = sum_traffic_by_topic(self._traffic.fetched, image)
+        before = self._traffic_totals_by_topic
+        self._traffic_totals_by_topic = {
             topic: (produced[topic].records, produced[topic].bytes, fetched[topic].records, fetched[topic].bytes)
             for topic in {*produced, *fetched}
         }
-        rates: dict[str, Rates] = {}
-        for topic, counts in self._counted.items():
+        rates: dict[str, TopicRates] = {}
+        for topic, counts in self._traffic_totals_by_topic.items():
             earlier = before.get(topic, (0, 0, 0, 0))
             if counts != earlier:
                 changes = zip(counts, earlier, strict=True)
-                rates[topic] = Rates(*(max(0, count - was) / seconds for count, was in changes))
+                rates[topic] = TopicRates(*(max(0, count - was) / seconds for count, was in changes))
         self.rates = rates
         usage = self.measure()
         last = self._usage
         self._usage = usage
         dead_letters = self.queues.sample(seconds, {topic: rate.records_in for topic, rate in rates.items()})
-        spread = self._traffic.acknowledgement.spread()
+        spread = self._traffic.acknowledgement.snapshot()
         values = {
             **{name: sum(getattr(rate, name) for rate in rates.values()) for name in RATES},
-            "ack_ms": 1000 * quantile(spread, self._latencies, ACKNOWLEDGED_WITHIN),
+            "ack_ms": 1000 * quantile(spread, self._last_ack_latency_buckets, ACKNOWLEDGED_WITHIN),
             "lag_ms": float(max((lag.age_ms for _, _, _, lag in self._lags()), default=0)),
             "dead_letters": float(dead_letters),
             "cpu": max(0.0, usage.cpu_s - last.cpu_s) / seconds,
         }
-        self._latencies = spread.counts
+        self._last_ack_latency_buckets = spread.counts
         self.history.add(self._clock.wall_ms(), values)
         self._connections.sample()
 
@@ -169,7 +169,7 @@ class Activity:
         `names` restricts the topics unless it is empty, and `sees` filters the groups.
         """
         image = self._controller.image
-        behind = _furthest_by_topic(lag for lag in self._lags() if not lag[0] or sees(Resource.GROUP, lag[0]))
+        behind = _slowest_group_by_topic(lag for lag in self._lags() if not lag[0] or sees(Resource.GROUP, lag[0]))
         activities: list[monitoring_pb2.TopicActivity] = []
         for name in names or image.topics:
             topic = image.topics.get(name)
@@ -178,7 +178,7 @@ class Activity:
             led = [group for part in topic.partitions if (group := self._led_replica(part.group)) is not None]
             if topic.kind is not TopicKind.RECORDS or not (led or name in behind):
                 continue
-            rates = self.rates.get(name, Rates(0, 0, 0, 0))
+            rates = self.rates.get(name, TopicRates(0, 0, 0, 0))
             message = monitoring_pb2.TopicActivity(
                 topic=name,
                 records=sum(replica.machine.next_offset - replica.machine.log_start_offset for replica in led),
@@ -228,9 +228,9 @@ class Activity:
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
                 in_sync = len(self._replicas.in_sync(group_id))
                 if 0 < in_sync < image.topics[place[0]].settings.min_in_sync_replicas:
-                    note(short_partitions.unwritable, *place)
+                    count_affected_partition(short_partitions.unwritable, *place)
                 elif 0 < in_sync < len(replica.voters()):
-                    note(short_partitions.under_replicated, *place)
+                    count_affected_partition(short_partitions.under_replicated, *place)
         return short_partitions
 
     def _led_replica(self, group_id: GroupId) -> Replica | None:
@@ -257,7 +257,7 @@ def progress(
     return monitoring_pb2.GROUP_PROGRESS_SLOW if is_slow else monitoring_pb2.GROUP_PROGRESS_KEEPS_UP
 
 
-def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:
+def sum_traffic_by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:
     """Sum the traffic of each topic's partitions."""
     flows_by_topic: defaultdict[str, Flow] = defaultdict(Flow)
     for group, flow in flows.items():
@@ -282,7 +282,7 @@ def stream_lags(positions: Iterable[StreamPosition], view: MetadataView) -> list
     return [("", name, 0, lag) for name, lag in lags.items()]
 
 
-def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, tuple[str, int, int]]:
+def _slowest_group_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, tuple[str, int, int]]:
     """Return, by topic, the name, lag in records and lag in ms of the consumer group with the oldest unread record."""
     records: Counter[tuple[str, str]] = Counter()
     ages: dict[tuple[str, str], int] = {}
@@ -296,7 +296,7 @@ def _furthest_by_topic(lags: Iterable[tuple[str, str, int, Lag]]) -> dict[str, t
     return furthest
 
 
-def quantile(spread: Spread, before: Sequence[int], share: float) -> float:
+def quantile(spread: HistogramSnapshot, before: Sequence[int], share: float) -> float:
     """Return a quantile (`share`, from 0 to 1) of the values that a histogram has gained since it had the bucket counts
     `before`, or NaN if it has gained none.
 

@@ -21,11 +21,11 @@ from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimpl
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, fan_out, partial_results, successful_responses
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
+from raftmq.node.broker.dispatch.method_table import LeaderTarget, MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import unpack
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page
+from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, merge_into_page
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.v1 import broker_pb2, monitoring_pb2
 
@@ -57,50 +57,54 @@ class SearchMethods:
     # -- a topic -----------------------------------------------------------------------------------------------------
 
     async def search(self, request: Search, context: CallContext) -> monitoring_pb2.SearchRecordsResponse:
-        _check(request)
+        _validate_search_request(request)
         context = replace(context, forwarded=False)
         numbers = [part.partition for part in request.ranges] or request.partitions
-        bounds = await self._bounds(broker_pb2.ListOffsetsRequest(topic=request.topic, partitions=numbers), context)
+        bounds = await self._fetch_offset_bounds(
+            broker_pb2.ListOffsetsRequest(topic=request.topic, partitions=numbers), context
+        )
         topic = self._view.topic(request.topic)
-        ranges = await self._ranges(request, bounds, context)
+        ranges = await self._ranges_to_search(request, bounds, context)
         later: list[Range] = []
         scans: list[Scanned] = []
         if request.HasField("key") and not request.ranges:
             home = partition_for_key(request.key, len(topic.partitions))
-            scans = await self._scans(request, [part for part in ranges if part.partition == home], context)
+            scans = await self._scan_ranges(request, [part for part in ranges if part.partition == home], context)
             later = [part for part in ranges if part.partition != home]
             if not any(scan.records for scan in scans):  # producers choose partitions, and topics grow
-                scans = scans + await self._scans(request, later, context)
+                scans = scans + await self._scan_ranges(request, later, context)
                 later = []
         else:
-            scans = await self._scans(request, ranges, context)
+            scans = await self._scan_ranges(request, ranges, context)
         heard = {scan.rest.partition for scan in scans} | {part.partition for part in later}
-        response = page(scans, request.limit or LIMIT, oldest_first=request.oldest_first)
+        response = merge_into_page(scans, request.limit or LIMIT, oldest_first=request.oldest_first)
         has_more = _has_more(request, response, {part.partition: part for part in ranges})
         response.header.CopyFrom(self._view.controller_header())
         response.rest.extend(part for part in later if part.first < part.end)
         response.silent_partitions.extend(sorted(set(numbers or range(len(topic.partitions))) - heard))
-        response.coming.extend(Range(partition=number, first=_end(part)) for number, part in bounds.items())
+        response.coming.extend(
+            Range(partition=number, first=_visible_end_offset(part)) for number, part in bounds.items()
+        )
         response.is_partial = (
             has_more or bool(response.silent_partitions) or any(part.first < part.end for part in later)
         )
         return response
 
-    async def _bounds(
+    async def _fetch_offset_bounds(
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
     ) -> dict[int, broker_pb2.PartitionOffsets]:
         request.as_far_as_known = True
         answer = await self._dispatcher.call(rpc_methods.LIST_OFFSETS, request, context.with_time_limit(BOUNDS_MS))
         return {part.partition: part for part in answer.partitions}
 
-    async def _ranges(
+    async def _ranges_to_search(
         self, request: Search, bounds: dict[int, broker_pb2.PartitionOffsets], context: CallContext
     ) -> list[Range]:
         """Return the offset range to search in each partition: the part of its log (`bounds`) that the request's
         offsets or times select.
         """
         ranges = {
-            number: Range(partition=number, first=part.log_start_offset, end=_end(part))
+            number: Range(partition=number, first=part.log_start_offset, end=_visible_end_offset(part))
             for number, part in bounds.items()
         }
         for wanted in request.ranges:
@@ -112,13 +116,13 @@ class SearchMethods:
                 asked = broker_pb2.ListOffsetsRequest(
                     topic=request.topic, partitions=ranges, appended_at=getattr(request, field)
                 )
-                then = await self._bounds(asked, context)
+                then = await self._fetch_offset_bounds(asked, context)
                 ranges = {number: offset_range for number, offset_range in ranges.items() if number in then}
                 for number, offset_range in ranges.items():
                     setattr(offset_range, limit, min(offset_range.end, then[number].offset_appended_at))
         return list(ranges.values())
 
-    async def _scans(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
+    async def _scan_ranges(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
         """Scan the ranges, omitting partitions whose leaders do not respond. Raises if none responds."""
         search = Search(
             topic=request.topic,
@@ -148,16 +152,16 @@ class SearchMethods:
 
     # -- a partition -------------------------------------------------------------------------------------------------
 
-    def _scan_target(self, request: monitoring_pb2.ScanPartitionRequest) -> Target:
+    def _scan_target(self, request: monitoring_pb2.ScanPartitionRequest) -> LeaderTarget:
         search = request.search
         topic = self._view.topic(search.topic, "search.topic")
-        _check(search, "search.")
+        _validate_search_request(search, "search.")
         if len(search.ranges) != 1 or not search.ranges[0].HasField("end"):
             raise InvalidArgument(
                 "a partition scan must have exactly one offset range, and that range must have an end",
                 field="search.ranges",
             )
-        return Target(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
+        return LeaderTarget(self._view.partition(topic, search.ranges[0].partition, "search.ranges").group, SEARCH_MS)
 
     async def scan(self, request: monitoring_pb2.ScanPartitionRequest, context: CallContext) -> Scanned:
         """Scan a partition that this node leads."""
@@ -171,7 +175,7 @@ class SearchMethods:
                 await unpack(answer, fetched.batches, offset, PART_BYTES, memory)
             return answer
 
-        response = await Scan(search, read, _deadline(context)).run()
+        response = await Scan(search, read, _scan_deadline(context)).run()
         response.header.CopyFrom(self._view.header(group))
         return response
 
@@ -186,7 +190,7 @@ class SearchMethods:
             )
             return await self._dispatcher.call(rpc_methods.FETCH, request, context)
 
-        return await Scan(search, read, _deadline(context.with_time_limit(SEARCH_MS))).run()
+        return await Scan(search, read, _scan_deadline(context.with_time_limit(SEARCH_MS))).run()
 
     # -- all topics --------------------------------------------------------------------------------------------------
 
@@ -205,18 +209,18 @@ class SearchMethods:
             if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
         ]
         response = monitoring_pb2.FindKeyResponse(header=self._view.controller_header())
-        deadline = _deadline(context)
+        deadline = _scan_deadline(context)
 
         async def work() -> None:
             while waiting and asyncio.get_running_loop().time() < deadline:
-                await self._find_in(waiting.pop(), request.key, response, context)
+                await self._find_key_in_topic(waiting.pop(), request.key, response, context)
 
         await asyncio.gather(*(work() for _ in range(TOPICS_AT_ONCE)))
         response.topics_left_out += len(waiting)
         response.found.sort(key=lambda match: match.topic)
         return response
 
-    async def _find_in(
+    async def _find_key_in_topic(
         self, topic: TopicRecord, key: bytes, response: monitoring_pb2.FindKeyResponse, context: CallContext
     ) -> None:
         home = partition_for_key(key, len(topic.partitions))
@@ -232,7 +236,7 @@ class SearchMethods:
         response.found.extend(monitoring_pb2.FoundKey(topic=topic.name, newest=match) for match in answer.records)
 
 
-def _check(request: Search, prefix: str = "") -> None:
+def _validate_search_request(request: Search, prefix: str = "") -> None:
     expect_at_most(NEWEST_MAX, request.newest, prefix + "newest")
     expect_at_most(LIMIT_MAX, request.limit, prefix + "limit")
     timestamp_ms(request, "since", prefix)
@@ -243,7 +247,7 @@ def _check(request: Search, prefix: str = "") -> None:
         expect_at_most(OFFSET_MAX, max(part.first, part.end), prefix + "ranges")
 
 
-def _end(bounds: broker_pb2.PartitionOffsets) -> int:
+def _visible_end_offset(bounds: broker_pb2.PartitionOffsets) -> int:
     """Return the offset after the last record that is visible to readers."""
     return min(bounds.last_stable_offset, bounds.high_watermark)
 
@@ -258,6 +262,6 @@ def _has_more(request: Search, response: monitoring_pb2.SearchRecordsResponse, r
     )
 
 
-def _deadline(context: CallContext) -> float:
+def _scan_deadline(context: CallContext) -> float:
     """Return when to stop scanning, so that the results still reach the caller in time."""
     return context.deadline - min(1.0, context.remaining_ms / 4_000)

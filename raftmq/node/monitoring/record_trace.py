@@ -16,23 +16,23 @@ from typing import TypeAlias
 
 from raftmq.common.ids import GroupId, LogIndex, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.command_codec import read_settles
+from raftmq.core.partition.queues.command_codec import read_settlements
 from raftmq.core.partition.queues.commands import (
-    Cancel,
+    AckInTransaction,
+    CancelScheduled,
     Extend,
     Grant,
+    MarkDeadLettersRouted,
     QueueCommand,
     QueueOp,
     Redrive,
-    Reserve,
-    Routed,
     Settle,
     SettleKind,
 )
 from raftmq.core.partition.queues.delivery_state import OPEN_STATES, QueueGroup, RecordState
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import VERDICTS_VERSION, open_records
+from raftmq.core.records.batch import VERDICTS_VERSION, decode_records_lazily
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.state_machine import PoisonEntry
@@ -40,7 +40,7 @@ from raftmq.errors import OffsetOutOfRange
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import OffsetBounds
 from raftmq.node.queues.peek import describe
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.v1 import monitoring_pb2, types_pb2
 
 SCAN_S = 3.0
@@ -90,10 +90,10 @@ class RecordTrace:
     def read(self, entries: Iterable[LogEntry]) -> None:
         for entry in entries:
             self.scanned_ms = entry.wall_ms
-            for op in _ops(entry):
-                self._note(op, entry)
+            for op in _decode_queue_ops(entry):
+                self._trace_queue_op(op, entry)
 
-    def _note(self, op: QueueOp, entry: LogEntry) -> None:
+    def _trace_queue_op(self, op: QueueOp, entry: LogEntry) -> None:
         match op:
             case Grant() if op.group in self.leases_ms:
                 ends = entry.log_tick + (op.lease_ms or self.leases_ms[op.group])
@@ -104,16 +104,16 @@ class RecordTrace:
                     lease.ends = max(lease.ends, entry.log_tick + op.lease_ms)
             case Settle() if self.offset in op.offsets and op.group in self.leases_ms:
                 self._trace_settlement(op, entry)
-            case Reserve() if self.offset in op.offsets and op.group in self.leases_ms:
+            case AckInTransaction() if self.offset in op.offsets and op.group in self.leases_ms:
                 ack = Settle(op.group, op.lease, op.secret, SettleKind.ACK, (self.offset,), reason=IN_TRANSACTION)
                 self._trace_settlement(ack, entry)
             case Redrive() if self.offset in op.offsets:
-                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_REDRIVEN)
-            case Cancel() if self.offset == op.offset:
-                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED)
-            case Routed() if op.remove and self.offset in op.offsets and op.group in self.leases_ms:
+                self._add_event(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_REDRIVEN)
+            case CancelScheduled() if self.offset == op.offset:
+                self._add_event(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED)
+            case MarkDeadLettersRouted() if op.remove and self.offset in op.offsets and op.group in self.leases_ms:
                 detail = MOVED if op.group in self.moves_dead_letters else DROPPED
-                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED, detail=detail)
+                self._add_event(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED, detail=detail)
 
     def last_detail(self, group: int) -> str:
         return next((detail for _, queue, _, _, detail in reversed(self.events) if queue == group), "")
@@ -127,28 +127,28 @@ class RecordTrace:
         detail = ": ".join(filter(None, (op.reason, op.error)))
         if lease is not None and lease.ends <= entry.log_tick:
             detail = f"{op.kind.name.lower()} came too late: the lease had expired"
-            self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_FAILED, worker, detail)
+            self._add_event(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_FAILED, worker, detail)
         else:
-            self._add(entry, op.group, _KINDS[op.kind], worker, detail)
+            self._add_event(entry, op.group, _KINDS[op.kind], worker, detail)
 
-    def _add(self, entry: LogEntry, group: QueueId, kind: Kind, worker: str = "", detail: str = "") -> None:
+    def _add_event(self, entry: LogEntry, group: QueueId, kind: Kind, worker: str = "", detail: str = "") -> None:
         self.events.append((entry.wall_ms, group, kind, worker, detail))
 
 
-def _ops(entry: LogEntry) -> Iterator[QueueOp]:
+def _decode_queue_ops(entry: LogEntry) -> Iterator[QueueOp]:
     try:
         if entry.kind is EntryKind.COMMAND and entry.version >= commands.QUEUE_VERSION:
             command = commands.decode(entry.inline, entry.version)
             if isinstance(command, QueueCommand):
                 yield from command.ops
         elif entry.kind is EntryKind.DATA and entry.version == VERDICTS_VERSION:
-            yield from read_settles(entry.inline)
+            yield from read_settlements(entry.inline)
     except (PoisonEntry, ValueError):
         return  # the replica that applies the entry reports the error
 
 
-async def scan(
-    copies: LogCopies, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
+async def scan_log_for_events(
+    copies: BackupReader, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
 ) -> bool:
     """Read a partition's log from index `first`, and let `trace` collect the events of its record from the entries.
     Stop after `SCAN_S` seconds, and return whether the end of the log was reached.
@@ -168,10 +168,10 @@ async def scan(
     return True
 
 
-def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchRow:
+def batch_at_offset(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchRow:
     """Return the batch that holds the record at `offset`. Raises OffsetOutOfRange."""
     for row in rows:
-        if row.base_offset <= offset < row.next_offset and (not row.span or offset in _offsets(row)):
+        if row.base_offset <= offset < row.next_offset and (not row.span or offset in _compacted_batch_offsets(row)):
             return row
     if offset < bounds.log_start_offset:
         why = "it was removed, for example by the topic's retention"
@@ -182,15 +182,15 @@ def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchR
     raise OffsetOutOfRange(f"offset {offset}: {why}", field="offset")
 
 
-def _offsets(row: BatchRow) -> set[int]:
+def _compacted_batch_offsets(row: BatchRow) -> set[int]:
     """Return the offsets of the records in a stored batch whose offsets are not consecutive, as after log
     compaction.
     """
     header = types_pb2.BatchHeader.FromString(row.header)
-    return set(record_offsets(header, open_records(header, row.payload), row.base_offset))
+    return set(record_offsets(header, decode_records_lazily(header, row.payload), row.base_offset))
 
 
-def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:
+def describe_record_state(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:
     """Describe a record's current state in a work queue (queue group), or return "" if the group is not in this
     partition.
     """
@@ -201,7 +201,7 @@ def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[
         return "skipped, because the group started at a later offset"
     if offset >= group.frontier:
         return "ready: no consumer has received it yet"
-    state = next((state for state in OPEN_STATES if next(group.offsets_in(state, offset), None) == offset), None)
+    state = next((state for state in OPEN_STATES if next(group.offsets_in_state(state, offset), None) == offset), None)
     return "done" if state is None else _describe_delivery_state(group, state, offset, now)
 
 

@@ -22,18 +22,18 @@ NAME_MAX = 128
 
 
 def is_saturated(scheduler: Scheduler, budget: MemoryBudget) -> bool:
-    return any(_waits_ms(scheduler, budget))
+    return any(_cpu_and_memory_waits_ms(scheduler, budget))
 
 
-def saturation(scheduler: Scheduler, budget: MemoryBudget) -> cluster_pb2.Saturation | None:
+def describe_saturation(scheduler: Scheduler, budget: MemoryBudget) -> cluster_pb2.Saturation | None:
     """Describe the node's saturation, or return None if it keeps up. Users are ranked by what the node is short of."""
-    cpu_wait_ms, memory_wait_ms = _waits_ms(scheduler, budget)
+    cpu_wait_ms, memory_wait_ms = _cpu_and_memory_waits_ms(scheduler, budget)
     if not cpu_wait_ms and not memory_wait_ms:
         return None
-    used_s = scheduler.history.used_s(scheduler.clock())
+    used_s = scheduler.history.cpu_s_by_client(scheduler.clock())
     if not memory_wait_ms and sum(used_s.values()) < LIGHT_LOAD_S:
         return cluster_pb2.Saturation(cpu_wait_ms=cpu_wait_ms)
-    held_bytes = budget.held_bytes()
+    held_bytes = budget.reserved_bytes_by_client()
     total_s = sum(used_s.values()) or 1.0
     total_bytes = sum(held_bytes.values()) or 1
 
@@ -61,7 +61,7 @@ def saturation(scheduler: Scheduler, budget: MemoryBudget) -> cluster_pb2.Satura
     return cluster_pb2.Saturation(cpu_wait_ms=cpu_wait_ms, memory_wait_ms=memory_wait_ms, users=users)
 
 
-def _waits_ms(scheduler: Scheduler, budget: MemoryBudget) -> tuple[int, int]:
+def _cpu_and_memory_waits_ms(scheduler: Scheduler, budget: MemoryBudget) -> tuple[int, int]:
     """Return the longest waits for CPU time and for memory. Each is 0 unless the node is short of that resource."""
     cpu_wait_ms = scheduler.waiting_ms() if scheduler.history.is_saturated(scheduler.clock()) else 0
     memory_wait_s = budget.longest_wait_s()

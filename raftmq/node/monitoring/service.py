@@ -21,11 +21,11 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
 from raftmq.health import protobuf_conversion
-from raftmq.health.assessment import Level, Snapshot
+from raftmq.health.assessment import ClusterSnapshot, Level
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Responders, Target, unary
+from raftmq.node.broker.dispatch.method_table import LeaderTarget, MethodHandler, Responders, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues
@@ -41,14 +41,14 @@ from raftmq.node.monitoring import (
     settings_schema,
 )
 from raftmq.node.monitoring.diagnostics import Explanation
-from raftmq.node.monitoring.hanging_transactions import BlockedPosition, find_holding
-from raftmq.node.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.node.monitoring.hanging_transactions import BlockedPosition, find_blocking_transaction
+from raftmq.node.monitoring.overview import LEVELS, ClusterSnapshots, build_overview, node_overviews, notices
 from raftmq.node.monitoring.queue_history import QueueLevels
-from raftmq.node.monitoring.queue_sampler import add_queue
-from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.queue_sampler import add_queue_counts
+from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.node.monitoring.scatter_gather import PART_MS, AllNodes
-from raftmq.node.monitoring.stuck_queues import settle_state
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.monitoring.stuck_queues import finalize_queue_state
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import cluster_pb2, connections_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
 
@@ -66,23 +66,23 @@ class MonitoringService:
     def __init__(
         self,
         view: MetadataView,
-        activity: Activity,
+        activity: ActivitySampler,
         nodes: OtherNodes,
         dispatcher: CallDispatcher,
-        copies: LogCopies,
+        copies: BackupReader,
         clock: Clock,
     ) -> None:
         self._view = view
         self._activity = activity
         self._nodes = nodes
         self._dispatcher = dispatcher
-        self._copies = copies
+        self._log_copies = copies
         self._clock = clock
         self._all_nodes = AllNodes(view, nodes, dispatcher)
         self._dead_letter_queues: DeadLetterQueues | None = None
         self._snapshots = ClusterSnapshots(nodes, dispatcher)
         self._node_snapshots = ClusterSnapshots(nodes, dispatcher, without_topics=True)
-        activity.queues.ask_cluster = self._queues_as_node
+        activity.queues.ask_cluster = self._find_queues_as_node
 
     def entries(self) -> list[MethodHandler]:
         named_node = self._nodes.target
@@ -113,7 +113,7 @@ class MonitoringService:
                 rpc_methods.LIST_QUEUE_ACTIVITY, monitoring_pb2.ListQueueActivityRequest(), context, NODE
             ),
         )
-        response = overview(snapshot, past.usages)
+        response = build_overview(snapshot, past.usages)
         response.header.CopyFrom(self._view.controller_header())
         response.history.CopyFrom(past.history)
         if groups.groups and groups.groups[0].lag:
@@ -170,8 +170,8 @@ class MonitoringService:
                 response.partitions += len(topic.partitions)
         concerns = alerts.worst_first(
             [
-                *alerts.of_nodes(snapshot),
-                *alerts.of_partitions(leaderless, [part.short for part in parts]),
+                *alerts.node_alerts(snapshot),
+                *alerts.partition_alerts(leaderless, [part.short for part in parts]),
                 *alerts.consumer_group_alerts(group for part in groups for group in part.groups),
                 *alerts.queue_alerts([*queues, *transient]),
                 *alerts.transaction_alerts(transactions),
@@ -183,23 +183,23 @@ class MonitoringService:
         response.nodes.extend(node_overviews(snapshot))
         return response
 
-    async def _node_snapshot(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
+    async def _node_snapshot(self) -> tuple[ClusterSnapshot, monitoring_pb2.PartitionCount]:
         """Return a cluster snapshot that covers only the nodes and how many partitions each leads, together with a
         count of the partitions that have no leader.
         """
         snapshot = await self._node_snapshots.get()
         leaderless = monitoring_pb2.PartitionCount()
         led = Counter[int]()
-        down = snapshot.away
+        down = snapshot.unreachable_nodes
         for group, place in self._view.image.groups.items():
             if (leader := self._view.replicas.leader_of(group)) is None or leader[0] in down:
-                alerts.note(leaderless, *place)
+                alerts.count_affected_partition(leaderless, *place)
             else:
                 led[leader[0]] += 1
         nodes = tuple(replace(node, led_partitions=led[node.info.node_id]) for node in snapshot.cluster.nodes)
         return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
 
-    async def _snapshot(self) -> Snapshot:
+    async def _cluster_snapshot(self) -> ClusterSnapshot:
         """Return a cached snapshot of the cluster's state, including all partitions. It is refreshed early if a node
         has gone down or come back.
         """
@@ -267,10 +267,10 @@ class MonitoringService:
         for answer in parts:
             for activity in answer.topics:
                 if activity.topic in rows:
-                    _add_topic(rows[activity.topic], activity)
+                    _add_topic_counts(rows[activity.topic], activity)
         topic_rows = list(rows.values())
         if not is_by_name:
-            topic_rows = paging.page(
+            topic_rows = paging.sort_and_page(
                 request, topic_rows, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s
             )
         response.topics.extend(topic_rows)
@@ -301,7 +301,7 @@ class MonitoringService:
         rows = [group for group in rows if not request.topic or request.topic in group.topics]
         response.total = len(rows)
         response.groups.extend(
-            paging.page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
+            paging.sort_and_page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
         )
         return response
 
@@ -323,7 +323,7 @@ class MonitoringService:
         response.total = len(rows)
         response.silent_node_ids.extend(silent)
         response.queues.extend(
-            paging.page(
+            paging.sort_and_page(
                 request, rows, lambda row: (row.topic, row.group), lambda row: (-row.parked, -row.ready - row.unseen)
             )
         )
@@ -361,17 +361,17 @@ class MonitoringService:
         for part in parts:
             for queue in part.queues:
                 if (queue.topic, queue.group) in rows:
-                    add_queue(rows[queue.topic, queue.group], queue)
+                    add_queue_counts(rows[queue.topic, queue.group], queue)
         for place, row in rows.items():
             if row.unattended_for.ToMilliseconds() < allowed_ms[place]:  # Earlier releases report any wait.
                 row.ClearField("unattended_for")
             row.consumers += len(set(row.workers))
             del row.workers[:]
-            settle_state(row)
+            finalize_queue_state(row)
         transient = [queue for part in parts for queue in part.transient_queues]
         return list(rows.values()), transient, self._all_nodes.nodes_without_response(parts)
 
-    async def _queues_as_node(self, topic: str) -> list[monitoring_pb2.QueueActivity]:
+    async def _find_queues_as_node(self, topic: str) -> list[monitoring_pb2.QueueActivity]:
         request = monitoring_pb2.ListQueueActivityRequest(topic=topic)
         return (await self._queues(request, CallContext.for_new_call(PART_MS, NODE)))[0]
 
@@ -419,8 +419,10 @@ class MonitoringService:
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
-                self._view.partition(self._view.any_topic(wanted.topic, "partition.topic"), wanted.partition)
-                snapshot = await self._snapshot()
+                self._view.partition(
+                    self._view.user_or_internal_topic(wanted.topic, "partition.topic"), wanted.partition
+                )
+                snapshot = await self._cluster_snapshot()
                 for topic in snapshot.cluster.topics:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
                         sees = dispatcher.visibility_filter(context.caller)
@@ -457,7 +459,7 @@ class MonitoringService:
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
                 activity = next((row for row in rows if row.group == asked_queue.group), None)
                 state = group_diagnostics.explain_queue(
-                    queue, sources, held_ms, activity, await self._failures(queue, context)
+                    queue, sources, held_ms, activity, await self._max_delivery_failures(queue, context)
                 )
                 unseen = group_diagnostics.unread_positions(queue)
                 return (
@@ -477,9 +479,9 @@ class MonitoringService:
                     protobuf_conversion.operation(answer.operation), self._clock.wall_ms()
                 )
             case _:
-                return diagnostics.explain_cluster(await self._snapshot())
+                return diagnostics.explain_cluster(await self._cluster_snapshot())
 
-    async def _failures(self, queue: queue_pb2.DescribeGroupResponse, context: CallContext) -> int:
+    async def _max_delivery_failures(self, queue: queue_pb2.DescribeGroupResponse, context: CallContext) -> int:
         """Return the most failures among a sample of a queue's delayed messages, read with the node's permissions."""
         worst = max(queue.partitions, key=lambda part: min(part.delayed, part.retried), default=None)
         if worst is None or not (worst.delayed and worst.retried):
@@ -511,7 +513,7 @@ class MonitoringService:
         """If a long-running transaction blocks consumers at `positions`, return a diagnosis that explains it. Otherwise
         return the existing diagnosis, `state`.
         """
-        holding = await find_holding(self._dispatcher, context, positions)
+        holding = await find_blocking_transaction(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 
     # -- records -----------------------------------------------------------------------------------------------------
@@ -524,7 +526,7 @@ class MonitoringService:
         return topic, self._view.partition(topic, request.partition)
 
     def _record_target(self, request: monitoring_pb2.TraceRecordRequest) -> Responders:
-        return Target(self._partition(request)[1].group, LIMIT_MS)
+        return LeaderTarget(self._partition(request)[1].group, LIMIT_MS)
 
     async def trace_record(
         self, request: monitoring_pb2.TraceRecordRequest, context: CallContext
@@ -534,7 +536,7 @@ class MonitoringService:
         local_partitions = self._view.local_partitions
         offset = Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
-        row = record_trace.found_row(fetched.batches, offset, fetched.bounds)
+        row = record_trace.batch_at_offset(fetched.batches, offset, fetched.bounds)
         replica = self._view.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(
@@ -550,8 +552,8 @@ class MonitoringService:
         )
         is_complete = True
         if queues:
-            is_complete = await record_trace.scan(
-                self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
+            is_complete = await record_trace.scan_log_for_events(
+                self._log_copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
             )
         appended = f"in term {row.term}, and committed on a majority of its replicas"
         if row.span and not row.index:
@@ -561,11 +563,11 @@ class MonitoringService:
             record_trace.event(at, kind, queues[queue].name, worker, detail)
             for at, queue, kind, worker, detail in trace.events
         ]
-        events += await self._readers(request, row.wall_ms, context)
+        events += await self._consumer_group_events(request, row.wall_ms, context)
         events.sort(key=lambda event: event.time.ToMilliseconds())
         now = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         for queue, group in sorted(queues.items()):
-            if state := record_trace.state_of(replica.machine, QueueId(queue), offset, now):
+            if state := record_trace.describe_record_state(replica.machine, QueueId(queue), offset, now):
                 kind = monitoring_pb2.RECORD_EVENT_KIND_STATE
                 last = trace.last_detail(queue)
                 state = last if state == "done" and last in (record_trace.DROPPED, record_trace.MOVED) else state
@@ -575,7 +577,7 @@ class MonitoringService:
             response.incomplete_after.FromMilliseconds(trace.scanned_ms or row.wall_ms)
         return response
 
-    async def _readers(
+    async def _consumer_group_events(
         self, request: monitoring_pb2.TraceRecordRequest, appended_ms: int, context: CallContext
     ) -> Sequence[monitoring_pb2.RecordEvent]:
         """Return an event for each visible consumer group that has committed an offset past the record.
@@ -613,7 +615,7 @@ class MonitoringService:
         return events
 
 
-def _add_topic(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActivity) -> None:
+def _add_topic_counts(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActivity) -> None:
     for column in (
         "records",
         "records_in_per_s",

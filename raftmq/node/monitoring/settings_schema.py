@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.settings_schema import Kind, Schema
+from raftmq.common.settings_schema import Schema, SettingKind
 from raftmq.v1 import monitoring_pb2
 
 
@@ -16,7 +16,7 @@ def describe_settings(schema: Schema[Any], settings: object | None) -> list[moni
             kind=option.kind.name.lower(),
             value=option.text(option.default if settings is None else getattr(settings, option.name)),
             default_value=option.text(option.default),
-            choices=("false", "true") if option.kind is Kind.BOOL else option.choices,
+            choices=("false", "true") if option.kind is SettingKind.BOOL else option.choices,
             limits=option.limits,
             help=option.help,
             alterable=option.alterable,

@@ -25,7 +25,7 @@ class Cause(NamedTuple):
 
 
 def add_progress(row: monitoring_pb2.QueueActivity, latest: ProgressSummary, partition: int) -> None:
-    """Fill in what the samples of one partition show. `settle_state` completes the row."""
+    """Fill in what the samples of one partition show. `finalize_queue_state` completes the row."""
     row.state = latest.state
     row.redelivered_per_s = latest.redelivered_per_s
     row.discarded = latest.discarded
@@ -40,7 +40,7 @@ def add_progress(row: monitoring_pb2.QueueActivity, latest: ProgressSummary, par
         message.is_held = latest.is_held
 
 
-def settle_state(row: monitoring_pb2.QueueActivity) -> None:
+def finalize_queue_state(row: monitoring_pb2.QueueActivity) -> None:
     """Set a queue's final state, once `row` has the sums and the worst state of its partitions."""
     if row.is_busy or row.leased:
         row.ClearField("unattended_for")
@@ -80,11 +80,11 @@ def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
     match row.state:
         case monitoring_pb2.QUEUE_STATE_NO_CONSUMER:
             why = f"no consumer is receiving messages: {count(row.ready + row.unseen, 'message')} ready{lost}"
-            steps = [("start the application that consumes this queue", ""), _allow_longer(row)]
+            steps = [("start the application that consumes this queue", ""), _raise_wait_limit_advice(row)]
             return Cause(False, "has no active consumers", why, steps)
         case monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER:
             why = f"{held}; {row.leased:,} in flight and {backlog:,} waiting{lost}"
-            return Cause(is_halted, "has a hung consumer", why, [*if_held, _allow_longer(row)])
+            return Cause(is_halted, "has a hung consumer", why, [*if_held, _raise_wait_limit_advice(row)])
         case monitoring_pb2.QUEUE_STATE_FAILING_MESSAGE if not row.HasField("stuck_message"):
             steps = [("find the consumers, and fix the error in their logs", consumers)]
             return Cause(True, "has failing consumers", f"every delivery ends without an acknowledgement{lost}", steps)
@@ -98,12 +98,12 @@ def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
             left = count(backlog + row.leased, "message")
             oldest = format_duration(row.oldest_age.ToMilliseconds())
             why = f"messages arrive faster than they are finished: the backlog is {left}, the oldest {oldest} old{lost}"
-            steps = [("add consumers, or make them faster", consumers), _allow_longer(row)]
+            steps = [("add consumers, or make them faster", consumers), _raise_wait_limit_advice(row)]
             return Cause(False, "has too few consumers", why, steps)
     return None
 
 
-def _allow_longer(row: monitoring_pb2.QueueActivity) -> Step:
+def _raise_wait_limit_advice(row: monitoring_pb2.QueueActivity) -> Step:
     advice = "if this is normal, set the longest acceptable wait, or 0 for no alert"
     if row.is_transient:  # There is no command, because a new policy would replace the one that the queue has.
         return f"{advice}, with the key {ALERT_AFTER} in the queue's policy", ""

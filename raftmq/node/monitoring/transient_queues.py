@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.node.monitoring.queue_progress import Backlog, ProgressSummary, QueueProgress
-from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
+from raftmq.node.monitoring.queue_progress import BacklogSample, ProgressSummary, QueueProgress
+from raftmq.node.monitoring.stuck_queues import add_progress, finalize_queue_state
 from raftmq.v1 import monitoring_pb2
 
 
@@ -20,7 +20,7 @@ class TransientSample(NamedTuple):
     """A number that tells the queue from an earlier one of the same name."""
     shown_topic: str
     shown_name: str
-    backlog: Backlog
+    backlog: BacklogSample
     oldest_ms: int
 
 
@@ -49,15 +49,15 @@ class TransientQueues:
         """Yield the queues that were stuck at the last sample, each with the name to which ACLs apply."""
         for key, latest in self._progress.latest.items():
             if latest.unattended_ms or latest.state != monitoring_pb2.QUEUE_STATE_HEALTHY:
-                row = self._row(self._samples[key])
+                row = self._activity_row(self._samples[key])
                 if row.state != monitoring_pb2.QUEUE_STATE_HEALTHY:
                     yield key[0], row
 
     def find_by_name(self, topic: str) -> list[tuple[str, monitoring_pb2.QueueActivity]]:
         """Return the queue with this name, if there is one, in the form of `stuck_queues`."""
-        return [(topic, self._row(sample)) for sample in self.read(topic)]
+        return [(topic, self._activity_row(sample)) for sample in self.read(topic)]
 
-    def _row(self, sample: TransientSample) -> monitoring_pb2.QueueActivity:
+    def _activity_row(self, sample: TransientSample) -> monitoring_pb2.QueueActivity:
         key = sample.topic, sample.born
         row = monitoring_pb2.QueueActivity(
             topic=sample.shown_topic,
@@ -70,5 +70,5 @@ class TransientQueues:
         )
         row.oldest_age.FromMilliseconds(sample.oldest_ms)
         add_progress(row, self._progress.latest.get(key, ProgressSummary()), 0)
-        settle_state(row)
+        finalize_queue_state(row)
         return row

@@ -29,30 +29,30 @@ class Listener:
         self._connections_max = connections_max
         self._address = address
         self._credentials = credentials
-        self._clients = clients
-        self._shared: SharedPort | None = None
+        self._plain_text_clients = clients
+        self._shared_port: SharedPort | None = None
 
     async def start(self, server: aio.Server) -> int:
         """Start `server` on the address and return the port. Raises OSError with the ``errno`` of the failure."""
-        if self._clients is None:
+        if self._plain_text_clients is None:
             port = listen(server, self._address, self._credentials)
             await server.start()
             return port
         secured = listen(server, _LOOPBACK, self._credentials)
         plain = listen(server, _LOOPBACK)
-        self._shared = SharedPort(secured, plain, self._connections_max, self._clients)
+        self._shared_port = SharedPort(secured, plain, self._connections_max, self._plain_text_clients)
         await server.start()
         host, _, wanted = self._address.rpartition(":")
         try:
-            return await self._shared.listen(host.strip("[]"), int(wanted))
+            return await self._shared_port.listen(host.strip("[]"), int(wanted))
         except BaseException:
             await server.stop(None)
             raise
 
     def close(self) -> None:
         """Stop accepting connections on a port that serves both TLS and plain text. This is idempotent."""
-        if self._shared is not None:
-            self._shared.close()
+        if self._shared_port is not None:
+            self._shared_port.close()
 
 
 def listen(server: aio.Server, address: str, credentials: grpc.ServerCredentials | None = None) -> int:

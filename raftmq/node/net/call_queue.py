@@ -35,7 +35,7 @@ START_COST_S = 0.001
 Start = Callable[[], asyncio.Task[None]]
 
 
-class _Source(Lane["_Call"]):
+class _CallSource(Lane["_Call"]):
     __slots__ = ("held", "in_window", "key")
 
     def __init__(self, key: tuple[str, str]) -> None:
@@ -51,11 +51,13 @@ class _Call:
 
     __slots__ = ("held_s", "on_leave", "source", "start")
 
-    def __init__(self, source: _Source, start: Start, held_s: float, on_leave: Callable[[_Source], None]) -> None:
+    def __init__(
+        self, source: _CallSource, start: Start, held_s: float, on_leave: Callable[[_CallSource], None]
+    ) -> None:
         self.source = source
         self.start = start
         self.held_s = held_s
-        self.on_leave: Callable[[_Source], None] | None = on_leave
+        self.on_leave: Callable[[_CallSource], None] | None = on_leave
 
     def leave(self, _task: object = None) -> None:
         if (on_leave := self.on_leave) is not None:
@@ -85,10 +87,10 @@ class CallQueue:
 
     def __init__(self, slots: CallSlots) -> None:
         self._slots = slots
-        self._sources: dict[tuple[str, str], _Source] = {}
+        self._sources: dict[tuple[str, str], _CallSource] = {}
         self._ready: FairQueue[_Call] = FairQueue()
         self._starts_left = STARTS
-        self._is_due = False
+        self._is_start_scheduled = False
 
     def add(self, method: str, peer: Callable[[], str], start: Start) -> bool:
         """Start a call now or later, and return whether it joins others that wait. `peer` returns its client's address.
@@ -104,7 +106,7 @@ class CallQueue:
             return False
         key = peer(), method
         if (source := self._sources.get(key)) is None:
-            source = self._sources[key] = _Source(key)
+            source = self._sources[key] = _CallSource(key)
         self._slots.unstarted += 1
         source.held.append((start, asyncio.get_running_loop().time()))
         self._fill_window(source)
@@ -115,15 +117,15 @@ class CallQueue:
         for source in self._sources.values():
             source.held.clear()
         while self._ready.size:
-            self._take().leave()
+            self._take_next_call().leave()
         self._slots.unstarted = 0
 
-    def _take(self) -> _Call:
+    def _take_next_call(self) -> _Call:
         source, call = self._ready.take()
         self._ready.charge_step(source, START_COST_S)
         return call
 
-    def _fill_window(self, source: _Source) -> None:
+    def _fill_window(self, source: _CallSource) -> None:
         window = max(WINDOW_MIN, min(WINDOW, ALL_WINDOWS // len(self._sources)))
         while source.held and source.in_window < window:
             start, since_s = source.held.popleft()
@@ -132,26 +134,26 @@ class CallQueue:
             self._ready.add(source.key[0].rpartition(":")[0], source, call)
             self._start_soon()
 
-    def _on_left_window(self, source: _Source) -> None:
+    def _on_left_window(self, source: _CallSource) -> None:
         source.in_window -= 1
         self._fill_window(source)
         if not source.in_window:
             del self._sources[source.key]
 
     def _start_soon(self) -> None:
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
             # A call must not inherit the context of the one that made room for it.
             asyncio.get_running_loop().call_soon(self._start_ready, context=contextvars.Context())
 
     def _start_ready(self) -> None:
-        self._is_due = False
+        self._is_start_scheduled = False
         starts = min(STARTS, self._ready.size)
         self._starts_left = STARTS - starts
         self._slots.unstarted -= starts
         if not self._starts_left:
             self._start_soon()
         for _ in range(starts):
-            _current.set(call := self._take())
+            _current.set(call := self._take_next_call())
             call.start().add_done_callback(call.leave)
             del call.start  # the call's context would keep the library's state in a cycle

@@ -29,12 +29,12 @@ class CallSlots:
 
     def __init__(self, limit: int, budget: MemoryBudget | None = None) -> None:
         self._limit = limit
-        self._budget = budget
+        self._memory_budget = budget
         self._slots = FairSemaphore(limit)
-        self._by_user: dict[str, int] = {}
+        self._calls_by_user: dict[str, int] = {}
         self.unstarted = 0
         """The calls that wait in a ``CallQueue``."""
-        self._is_ended = False
+        self._is_shutting_down = False
         self._rejections = RejectionLimit(REJECTIONS_PER_S)
 
     @property
@@ -48,7 +48,10 @@ class CallSlots:
 
     @property
     def _is_memory_short(self) -> bool:
-        return self._budget is not None and self._budget.allowed_bytes < self._budget.capacity * FREE_MEMORY_MIN
+        return (
+            self._memory_budget is not None
+            and self._memory_budget.allowed_bytes < self._memory_budget.capacity * FREE_MEMORY_MIN
+        )
 
     def has_room_to_wait(self) -> bool:
         return self.waiting_calls < WAITING_FACTOR * self._limit and not self._is_memory_short
@@ -58,18 +61,18 @@ class CallSlots:
 
         Raises ShuttingDown after ``end_waits``.
         """
-        if self._is_ended:
+        if self._is_shutting_down:
             raise _shutting_down_error()
         if unidentified - self._slots.free >= self._limit // 2:
             raise self._overloaded_error()
 
     def take(self, user: str) -> bool:
         """Take a slot if that needs no wait, and return whether it was taken."""
-        user_calls = self._by_user.get(user, 0)
+        user_calls = self._calls_by_user.get(user, 0)
         if self._slots.free <= 0 and user_calls >= self._limit // FEW_CALLS_DIVISOR:
             return False
         self._slots.free -= 1
-        self._by_user[user] = user_calls + 1
+        self._calls_by_user[user] = user_calls + 1
         return True
 
     async def wait(self, user: str, method: str) -> None:
@@ -83,13 +86,13 @@ class CallSlots:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
                     await self._slots.acquire((user, method))
-                self._by_user[user] = self._by_user.get(user, 0) + 1
+                self._calls_by_user[user] = self._calls_by_user.get(user, 0) + 1
                 return
         raise self._overloaded_error()
 
     def release(self, user: str, method: str) -> None:
-        if left := self._by_user.pop(user) - 1:
-            self._by_user[user] = left
+        if left := self._calls_by_user.pop(user) - 1:
+            self._calls_by_user[user] = left
         # Other users' streams may hold all regular slots indefinitely.
         has_few = left < self._limit // FEW_CALLS_DIVISOR
         if not (self._slots.waiting and has_few and self._slots.hand_over((user, method))):
@@ -97,10 +100,10 @@ class CallSlots:
 
     def open(self) -> None:
         """Admit calls again after ``end_waits``."""
-        self._is_ended = False
+        self._is_shutting_down = False
 
     def end_waits(self) -> None:
-        self._is_ended = True
+        self._is_shutting_down = True
         self._slots.reject(self._slots.waiting, _shutting_down_error)
 
     def _overloaded_error(self) -> Overloaded:

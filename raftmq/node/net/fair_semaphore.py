@@ -27,7 +27,7 @@ class FairSemaphore:
             await turn
         except asyncio.CancelledError:
             if turn.cancelled():
-                self._remove(lane, turn)
+                self._remove_waiter(lane, turn)
             elif turn.exception() is None:
                 self.release()
             raise
@@ -61,12 +61,12 @@ class FairSemaphore:
     def _take(self, lane: Hashable) -> asyncio.Future[None] | None:
         while lane in self._lanes:
             self._lanes.move_to_end(lane)
-            self._remove(lane, turn := next(iter(self._lanes[lane])))
+            self._remove_waiter(lane, turn := next(iter(self._lanes[lane])))
             if not turn.cancelled():
                 return turn
         return None
 
-    def _remove(self, lane: Hashable, turn: asyncio.Future[None]) -> None:
+    def _remove_waiter(self, lane: Hashable, turn: asyncio.Future[None]) -> None:
         if (turns := self._lanes.get(lane)) is not None:
             turns.pop(turn, None)
             if not turns:

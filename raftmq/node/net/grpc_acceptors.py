@@ -40,7 +40,7 @@ class Acceptors:
         self._interceptors = (interceptor,)
         self._queue = interceptor.queue
         self._is_closed = False
-        self._counts: Counter[str] = Counter()
+        self._count_by_method: Counter[str] = Counter()
         """The acceptors of each method. Each is one request to the core for the next call."""
         self._calls: set[asyncio.Task[None]] = set()
 
@@ -62,30 +62,30 @@ class Acceptors:
 
     def _add_acceptor(self, path: str) -> None:
         if not self._is_closed:
-            self._counts[path] += 1
-            self._resume(path, self._server._request_registered_call(path.encode()))
+            self._count_by_method[path] += 1
+            self._resume_accept_request(path, self._server._request_registered_call(path.encode()))
 
-    def _resume(self, path: str, request: Coroutine[Any, None, Any], _done: object = None) -> None:
+    def _resume_accept_request(self, path: str, request: Coroutine[Any, None, Any], _done: object = None) -> None:
         """Run a request without a task. It cannot be cancelled, so hundreds remain after a flood until calls come."""
-        self._counts[path] -= 1
+        self._count_by_method[path] -= 1
         try:
-            request.send(None).add_done_callback(partial(self._resume, path, request))
+            request.send(None).add_done_callback(partial(self._resume_accept_request, path, request))
         except StopIteration as accepted:
             call = accepted.value
         except core._RequestCallError:
             return
         else:
-            self._counts[path] += 1
+            self._count_by_method[path] += 1
             return
-        is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
+        is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start_call, path, call))
         wanted = ACCEPTORS_MAX if is_backlog else ACCEPTORS
-        for _ in range(min(2, wanted - self._counts[path])):
+        for _ in range(min(2, wanted - self._count_by_method[path])):
             self._add_acceptor(path)
 
     def _peer(self, call: Any) -> str:
         return str(core._ServicerContext(call, None, None, self._loop).peer())
 
-    def _start(self, path: str, call: Any) -> asyncio.Task[None]:
+    def _start_call(self, path: str, call: Any) -> asyncio.Task[None]:
         serving = core._handle_rpc(path, self._resolver, self._interceptors, call, self._loop, False)
         task: asyncio.Task[None] = self._loop.create_task(core._schedule_rpc_coro(serving, call, self._loop, path))
         self._calls.add(task)

@@ -35,7 +35,7 @@ from raftmq.errors import (
 from raftmq.node.net.call_queue import CallQueue, leave_window
 from raftmq.node.net.call_slots import CallSlots
 from raftmq.node.net.grpc_internals import CALL_IS_GONE
-from raftmq.node.net.request_admission import Arrivals, read
+from raftmq.node.net.request_admission import RequestReceiver, read
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.v1 import types_pb2
@@ -104,7 +104,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
     """Applies authentication, request limits and error mapping to every gRPC method on the client port.
 
     `admit` runs before the request is received. It raises a RaftmqError to reject the caller regardless of the request.
-    See ``Arrivals`` for `budget`.
+    See ``RequestReceiver`` for `budget`.
     """
 
     def __init__(
@@ -118,18 +118,18 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._admit = admit
         self._counts = counts
         self._limits = limits
-        self._unidentified = 0
+        self._calls_authenticating = 0
         self.slots = CallSlots(limits.calls, budget)
         self.queue = CallQueue(self.slots)
-        self._arrivals = Arrivals(
+        self._request_receiver = RequestReceiver(
             limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting_calls, scheduler
         )
-        self._wrapped: dict[str, tuple[Handler, Handler]] = {}
+        self._wrapped_handlers: dict[str, tuple[Handler, Handler]] = {}
 
     @property
     def in_flight(self) -> int:
         """Calls that have begun and not ended, except those that wait for a slot."""
-        return self._unidentified + self.slots.used_slots
+        return self._calls_authenticating + self.slots.used_slots
 
     async def intercept_service(
         self,
@@ -140,12 +140,12 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         method = handler_call_details.method
         if not handler:  # None for an unknown method, despite the type stubs
             return self._unknown_method_handler(method)
-        cached = self._wrapped.get(method)
+        cached = self._wrapped_handlers.get(method)
         if cached is None or cached[0] is not handler:
-            cached = self._wrapped[method] = (handler, self._wrap(method, handler))
+            cached = self._wrapped_handlers[method] = (handler, self._wrap_handler(method, handler))
         return cached[1]
 
-    def _wrap(self, method: str, handler: Handler) -> Handler:
+    def _wrap_handler(self, method: str, handler: Handler) -> Handler:
         """Wrap a gRPC handler so that raftmq reads and parses its requests, instead of gRPC. gRPC would wait
         indefinitely for a unary request, and answer one that cannot be parsed with INTERNAL and no details.
         """
@@ -155,7 +155,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             behaviour = _as_writing_handler(behaviour)
         parse = handler.request_deserializer or bytes
         asks, answers = kind.split("_")
-        received = self._one_request if asks == "unary" else self._requests
+        received = self._with_unary_request if asks == "unary" else self._with_request_stream
         admitted = self._with_admission(method, received(method, behaviour, parse))
         make = getattr(grpc, f"stream_{answers}_rpc_method_handler")
         wrapped: Handler = make(
@@ -175,12 +175,12 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         slots = self.slots
 
         async def call(_requests: AsyncIterator[bytes], context: Context) -> Any:
-            slots.check_total(self._unidentified)
-            self._unidentified += 1
+            slots.check_total(self._calls_authenticating)
+            self._calls_authenticating += 1
             try:
                 caller = ANONYMOUS if self._admit is None else await self._admit(method, context)
             finally:
-                self._unidentified -= 1
+                self._calls_authenticating -= 1
             if not slots.take(caller.user):
                 leave_window()
                 await slots.wait(caller.user, method)
@@ -191,20 +191,20 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
         return call
 
-    def _one_request(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
+    def _with_unary_request(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
         async def call(caller: AdmittedCaller, context: Context) -> Any:
-            data = await self._arrivals.message(context, (caller.user, method))
+            data = await self._request_receiver.message(context, (caller.user, method))
             if data is None:
                 raise InvalidArgument("the call ended without a request")
             return await behaviour(self._parse_request(method, data, parse), context)
 
         return call
 
-    def _requests(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
+    def _with_request_stream(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
         async def messages(caller: AdmittedCaller, context: Context) -> AsyncGenerator[Any, None]:
             """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
             arrives."""
-            data = await self._arrivals.message(context, (caller.user, method))
+            data = await self._request_receiver.message(context, (caller.user, method))
             while data is not None:
                 message = self._parse_request(method, data, parse)
                 del data
@@ -212,7 +212,9 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
                 del message
                 # The next message may take long. Only trusted callers are waited for without a timeout.
                 data = await (
-                    read(context) if caller.is_trusted else self._arrivals.message(context, (caller.user, method))
+                    read(context)
+                    if caller.is_trusted
+                    else self._request_receiver.message(context, (caller.user, method))
                 )
 
         async def call(caller: AdmittedCaller, context: Context) -> Any:
@@ -280,7 +282,7 @@ def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.
     public = public_error(method, error)
     counts.add(method, public.reason)
     rejection = grpc_status.encode(public)
-    forget_frames(error)
+    drop_tracebacks(error)
     return rejection
 
 
@@ -288,11 +290,11 @@ def to_client_error(method: str, error: Exception) -> types_pb2.Error:
     """Convert `error` to the error message that a client may see, in order to fail one request in a stream without
     ending the stream."""
     message = grpc_status.to_message(public_error(method, error))
-    forget_frames(error)
+    drop_tracebacks(error)
     return message
 
 
-def forget_frames(error: BaseException) -> None:
+def drop_tracebacks(error: BaseException) -> None:
     """Drop the tracebacks of an error that has been handled. They reference everything that was in flight, often in a
     cycle, so requests of many megabytes would stay in memory until the next garbage collection."""
     cause: BaseException | None = error

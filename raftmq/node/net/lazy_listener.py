@@ -38,16 +38,16 @@ class LazyListener:
     """Holds the listening sockets until a client connects, and then hands them to the server that `make` returns."""
 
     def __init__(self, make: Callable[[], Awaitable[Server]]) -> None:
-        self._make = make
+        self._make_server = make
         self._sockets: list[socket.socket] = []
-        self._waiting: asyncio.Task[None] | None = None
+        self._first_client_task: asyncio.Task[None] | None = None
         self._server: Server | None = None
 
     async def start(self, host: str, port: int) -> int:
         """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
         machine."""
         self._sockets = await listening_sockets(host, port)
-        self._waiting = asyncio.create_task(self._wait(), name="first connection")
+        self._first_client_task = asyncio.create_task(self._wait(), name="first connection")
         taken: int = self._sockets[0].getsockname()[1]
         return taken
 
@@ -58,9 +58,9 @@ class LazyListener:
 
     async def close(self) -> None:
         """Stop listening, and close the server. Idempotent."""
-        if self._waiting is not None:
-            self._waiting.cancel()
-            await asyncio.wait((self._waiting,))
+        if self._first_client_task is not None:
+            self._first_client_task.cancel()
+            await asyncio.wait((self._first_client_task,))
         self._close_sockets()
         if self._server is not None:
             await self._server.close()
@@ -69,7 +69,7 @@ class LazyListener:
         while True:
             await wait_readable(*self._sockets)
             try:
-                await self._serve()
+                await self._start_server()
             except Exception as error:  # noqa: BLE001  one port that fails must cost neither the others nor the node
                 _log.error("a port cannot be served", port=self._sockets[0].getsockname()[1], exc_info=error)
                 self._reject_backlog()
@@ -77,8 +77,8 @@ class LazyListener:
             else:
                 return self._close_sockets()
 
-    async def _serve(self) -> None:
-        server = self._server = await self._make()
+    async def _start_server(self) -> None:
+        server = self._server = await self._make_server()
         try:
             await server.adopt_sockets(self._sockets)
         except BaseException:

@@ -55,22 +55,22 @@ class ClientPort(Generic[ServedT]):
         tls = partial(security.context, allow_anonymous=allow_anonymous) if isinstance(security, ServerTls) else None
         self.servers = [serve(context) for context in ((tls, None) if security.accepts_both else (tls,))]
         self._connections_max = connections_max
-        self._plain_text = plain_text
+        self._plain_text_clients = plain_text
         self._on_rejected = on_rejected
-        self._profile = profile
-        self._shared: SharedPort | None = None
+        self._listener_profile = profile
+        self._shared_port: SharedPort | None = None
 
     async def open(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError."""
         if len(self.servers) == 1:
             return await self.servers[0].start(host, port)
         secured, plain = [await server.start(_LOOPBACK, 0) for server in self.servers]
-        self._shared = SharedPort(
-            secured, plain, self._connections_max, self._plain_text, self._on_rejected, self._profile
+        self._shared_port = SharedPort(
+            secured, plain, self._connections_max, self._plain_text_clients, self._on_rejected, self._listener_profile
         )
-        return await self._shared.listen(host, port)
+        return await self._shared_port.listen(host, port)
 
-    async def renew(self) -> None:
+    async def renew_tls_context(self) -> None:
         """Use the current certificates for new connections."""
         for server in self.servers:
             await server.renew()
@@ -79,5 +79,5 @@ class ClientPort(Generic[ServedT]):
         """Close the front port that routes connections to the TLS or the plain-text server, if there is one. The caller
         closes those servers afterwards.
         """
-        if self._shared is not None:
-            self._shared.close()
+        if self._shared_port is not None:
+            self._shared_port.close()

@@ -46,7 +46,7 @@ AVERAGED = 8
 """The number of requests whose sizes make up most of the estimate."""
 
 
-class Arrivals:
+class RequestReceiver:
     """Receives requests within a timeout and, optionally, within the node's memory budget."""
 
     def __init__(
@@ -62,24 +62,24 @@ class Arrivals:
 
         Without a limited `budget`, any number of requests may arrive at once.
         """
-        self._largest = largest
-        self._within_s = within_s
-        self._budget = budget
-        self._waiting = waiting
+        self._message_bytes_max = largest
+        self._timeout_s = within_s
+        self._memory_budget = budget
+        self._count_waiting_calls = waiting
         self._flow = (scheduler or Scheduler()).background
-        self._usual_bytes = 0
-        self._turns: FairSemaphore | None = None
+        self._average_request_bytes = 0
+        self._read_permits: FairSemaphore | None = None
         if budget is not None and budget.limit:
-            self._turns = FairSemaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
+            self._read_permits = FairSemaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
 
     async def message(self, context: Context, lane: Hashable = "") -> bytes | None:
         """Return the next message, or None if the client has closed its side. Raises DeadlineExceeded or
         MemoryPressure."""
-        arrival = ClientTimeout(self._within_s, self._flow)
+        arrival = ClientTimeout(self._timeout_s, self._flow)
         turn = None
-        if self._turns is not None and self._budget is not None:
-            await self._take_turn(self._turns, self._budget, lane)
-            turn = _Turn(self._turns, self._budget, self._largest, arrival)
+        if self._read_permits is not None and self._memory_budget is not None:
+            await self._acquire_read_permit(self._read_permits, self._memory_budget, lane)
+            turn = _ReadPermit(self._read_permits, self._memory_budget, self._message_bytes_max, arrival)
         try:
             async with arrival:
                 data = await read(context)
@@ -89,18 +89,20 @@ class Arrivals:
             if turn is not None and turn.rejection is not None:
                 raise turn.rejection from None
             raise DeadlineExceeded(
-                f"the request has not arrived within {self._within_s:g} s", outcome=Outcome.NOT_APPLIED
+                f"the request has not arrived within {self._timeout_s:g} s", outcome=Outcome.NOT_APPLIED
             ) from None
         finally:
             if turn is not None:
                 turn.end()
         if turn is not None:
-            self._usual_bytes += (min(len(data or b""), UNREAD_BYTES) - self._usual_bytes) // AVERAGED
+            self._average_request_bytes += (
+                min(len(data or b""), UNREAD_BYTES) - self._average_request_bytes
+            ) // AVERAGED
         return data
 
-    async def _take_turn(self, turns: FairSemaphore, budget: MemoryBudget, lane: Hashable) -> None:
-        waiting = turns.waiting + self._waiting()
-        if waiting * self._usual_bytes > budget.limit // UNREAD_DIVISOR and turns.is_crowded(lane):
+    async def _acquire_read_permit(self, turns: FairSemaphore, budget: MemoryBudget, lane: Hashable) -> None:
+        waiting = turns.waiting + self._count_waiting_calls()
+        if waiting * self._average_request_bytes > budget.limit // UNREAD_DIVISOR and turns.is_crowded(lane):
             budget.reject(
                 f"this node is low on memory: {waiting} calls already wait for their large requests to be read"
             )
@@ -116,39 +118,39 @@ async def read(context: Context) -> bytes | None:
     return None if data is _EOF else cast(bytes, data)
 
 
-class _Turn:
+class _ReadPermit:
     """A permit to receive one request, which limits how many are read from the network at once. It is held until the
     request has arrived or the permit is released.
     """
 
     def __init__(self, turns: FairSemaphore, budget: MemoryBudget, size: int, arrival: ClientTimeout) -> None:
         self.rejection: MemoryPressure | None = None
-        self._turns = turns
-        self._budget = budget
-        self._size = size
-        self._arrival = arrival
-        self._counts = False
-        self._timer = asyncio.get_running_loop().call_later(GRACE_PERIOD_S, self._give_up)
+        self._read_permits = turns
+        self._memory_budget = budget
+        self._message_bytes_max = size
+        self._arrival_timeout = arrival
+        self._holds_memory = False
+        self._grace_timer = asyncio.get_running_loop().call_later(GRACE_PERIOD_S, self._trade_for_memory)
 
-    def _give_up(self) -> None:
+    def _trade_for_memory(self) -> None:
         loop = asyncio.get_running_loop()
-        if not self._turns.waiting:
-            self._timer = loop.call_later(GRACE_PERIOD_S, self._give_up)
+        if not self._read_permits.waiting:
+            self._grace_timer = loop.call_later(GRACE_PERIOD_S, self._trade_for_memory)
             return
         try:
             # Leave half of the budget to calls whose requests have arrived.
-            self._budget.check(self._size + self._budget.allowed_bytes // 2)
+            self._memory_budget.check(self._message_bytes_max + self._memory_budget.allowed_bytes // 2)
         except MemoryPressure as error:
             self.rejection = error
-            self._arrival.expire()
+            self._arrival_timeout.expire()
             return
-        self._budget.take(self._size)
-        self._counts = True
-        self._turns.release()
+        self._memory_budget.take(self._message_bytes_max)
+        self._holds_memory = True
+        self._read_permits.release()
 
     def end(self) -> None:
-        self._timer.cancel()
-        if self._counts:
-            self._budget.release(self._size)
+        self._grace_timer.cancel()
+        if self._holds_memory:
+            self._memory_budget.release(self._message_bytes_max)
         else:
-            self._turns.release()
+            self._read_permits.release()

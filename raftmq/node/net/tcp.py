@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from raftmq.config import is_wildcard
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 
 BACKLOG = 4_096
@@ -43,12 +43,12 @@ class PortListener:
         profile: ListenerProfile = DEFAULT_PROFILE,
     ) -> None:
         self._make_protocol = accept
-        self._profile = profile
+        self._listener_profile = profile
         self._tls = tls
         self._handshake_timeout_s = handshake_timeout_s
         self._tls_options: dict[str, Any] = {}
         self._sockets: list[socket.socket] = []
-        self._connecting = BackgroundTasks("accept", log_bug)
+        self._connection_tasks = BackgroundTasks("accept", log_task_failure)
 
     async def start(self, host: str, port: int) -> int:
         """Start listening, and return the port. Raises OSError if the address is in use or does not belong to this
@@ -63,10 +63,10 @@ class PortListener:
     async def adopt_sockets(self, sockets: Iterable[socket.socket]) -> None:
         """Accept connections on duplicates of sockets that are already listening. This can raise OSError."""
         await self.renew()
-        for listener in map(_copy, sockets):
+        for listener in map(_duplicate_socket, sockets):
             listener.setblocking(False)
             self._sockets.append(listener)
-            self._watch(listener)
+            self._start_accepting(listener)
 
     async def renew(self) -> None:
         """Use a new TLS context for new connections. Accepting is not interrupted, and open connections stay."""
@@ -82,7 +82,7 @@ class PortListener:
     async def close(self) -> None:
         self.stop()
 
-    def _watch(self, listener: socket.socket) -> None:
+    def _start_accepting(self, listener: socket.socket) -> None:
         if listener in self._sockets:
             asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener)
 
@@ -96,17 +96,17 @@ class PortListener:
                 continue
             except OSError:
                 asyncio.get_running_loop().remove_reader(listener.fileno())
-                asyncio.get_running_loop().call_later(ACCEPT_PAUSE_S, self._watch, listener)
+                asyncio.get_running_loop().call_later(ACCEPT_PAUSE_S, self._start_accepting, listener)
                 return
-            self._connecting.spawn(self._connect(arrival), contextvars.Context())
+            self._connection_tasks.spawn(self._connect(arrival), contextvars.Context())
 
     async def _connect(self, arrival: socket.socket) -> None:
-        current_listener.set(self._profile)
+        current_listener.set(self._listener_profile)
         loop = asyncio.get_running_loop()
         with suppress(OSError):  # the client has gone, or its TLS handshake has failed
             arrival.setblocking(False)
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _enable_keepalive(arrival, self._profile.keepalive_ms)
+            _enable_keepalive(arrival, self._listener_profile.keepalive_ms)
             await loop.connect_accepted_socket(self._make_protocol, arrival, **self._tls_options)
 
 
@@ -131,7 +131,7 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     )
     try:
         with ExitStack() as on_failure:
-            sockets = [on_failure.enter_context(_copy(bound)) for bound in server.sockets]
+            sockets = [on_failure.enter_context(_duplicate_socket(bound)) for bound in server.sockets]
             for listener in sockets:
                 listener.setblocking(False)
                 listener.listen(BACKLOG)
@@ -156,15 +156,15 @@ async def wait_readable(*sockets: socket.socket) -> None:
 
 def _address_arguments(host: str, port: int) -> dict[str, Any]:
     """Return the address arguments for ``create_server``."""
-    return {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
+    return {"sock": listen_on_all_addresses(port)} if is_wildcard(host) else {"host": host, "port": port}
 
 
-def _copy(listener: Any) -> socket.socket:
+def _duplicate_socket(listener: Any) -> socket.socket:
     """Duplicate a socket, or an event loop's wrapper of one."""
     return socket.socket(fileno=os.dup(listener.fileno()))
 
 
-def listen_everywhere(port: int) -> socket.socket:
+def listen_on_all_addresses(port: int) -> socket.socket:
     """Listen at all IPv4 and IPv6 addresses of this machine, whichever of the two wildcards is configured, as gRPC does
     at its ports. Raises OSError."""
     if socket.has_dualstack_ipv6():

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile
 from raftmq.node.net.tcp import PortListener
 
@@ -47,7 +47,7 @@ def peer_host(host: str) -> str:
     return f"ipv6:%5B{host}%5D" if ":" in host else f"ipv4:{host}"
 
 
-def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
+def _endpoint_address(transport: asyncio.Transport, name: str) -> tuple[str, int]:
     """Return the host and port of one end of a connection."""
     host, port, *_ = transport.get_extra_info(name) or ("", 0)  # it may have ended already
     return host.removeprefix(_MAPPED), port
@@ -96,11 +96,11 @@ class SharedPort:
         self.connections_max = connections_max
         self.on_rejected = on_rejected
         self.connections = 0
-        self._secured = secured
-        self._plain = plain
-        self._clients = clients
-        self._listener = PortListener(lambda: _Arrival(self), None, FIRST_BYTE_TIMEOUT_S, profile)
-        self._tasks = BackgroundTasks("shared-port", log_bug)
+        self._tls_port = secured
+        self._plain_text_port = plain
+        self._plain_text_clients = clients
+        self._listener = PortListener(lambda: _IncomingConnection(self), None, FIRST_BYTE_TIMEOUT_S, profile)
+        self._tasks = BackgroundTasks("shared-port", log_task_failure)
 
     async def listen(self, host: str, port: int) -> int:
         """Start to listen, and return the port. Raises OSError."""
@@ -110,24 +110,24 @@ class SharedPort:
         """Accept no more connections. Those that are open end with the server behind them. Idempotent."""
         self._listener.stop()
 
-    def proxy_connection(self, arrival: _Arrival, first: bytes) -> None:
+    def proxy_connection(self, arrival: _IncomingConnection, first: bytes) -> None:
         """Proxy `arrival` to the TLS or the plain-text server, according to its first byte."""
         is_secured = first[0] == _HANDSHAKE
-        if not is_secured and self._clients is not None:
-            host = _peer(arrival.transport, "peername")[0]
-            self._clients.note_connect(host)
-            arrival.left = partial(self._clients.note_disconnect, host)
-        port = self._secured if is_secured else self._plain
-        self._tasks.spawn(self._connect(arrival, first, port))
+        if not is_secured and self._plain_text_clients is not None:
+            host = _endpoint_address(arrival.transport, "peername")[0]
+            self._plain_text_clients.note_connect(host)
+            arrival.left = partial(self._plain_text_clients.note_disconnect, host)
+        port = self._tls_port if is_secured else self._plain_text_port
+        self._tasks.spawn(self._connect_upstream(arrival, first, port))
 
-    async def _connect(self, arrival: _Arrival, first: bytes, port: int) -> None:
+    async def _connect_upstream(self, arrival: _IncomingConnection, first: bytes, port: int) -> None:
         try:
             await asyncio.get_running_loop().create_connection(lambda: _Upstream(arrival, first), _LOOPBACK, port)
         except OSError:  # the node is stopping
             arrival.transport.abort()
 
 
-class _Side(asyncio.Protocol):
+class _ProxySide(asyncio.Protocol):
     """One of the two connections between which bytes are copied. Each is read no faster than the other is written."""
 
     transport: asyncio.Transport
@@ -153,7 +153,7 @@ class _Side(asyncio.Protocol):
             self.other.close()  # after what is still to be written
 
 
-class _Arrival(_Side):
+class _IncomingConnection(_ProxySide):
     """An incoming connection, which is proxied once its first byte arrives."""
 
     def __init__(self, port: SharedPort) -> None:
@@ -167,7 +167,7 @@ class _Arrival(_Side):
         self._silence = asyncio.get_running_loop().call_later(FIRST_BYTE_TIMEOUT_S, transport.close)
         if self._port.connections > self._port.connections_max:
             if self._port.on_rejected is not None:
-                self._port.on_rejected(_peer(self.transport, "peername")[0])
+                self._port.on_rejected(_endpoint_address(self.transport, "peername")[0])
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
@@ -186,26 +186,26 @@ class _Arrival(_Side):
         super().connection_lost(error)
 
 
-class _Upstream(_Side):
+class _Upstream(_ProxySide):
     """The loopback connection that carries an incoming connection to a server, starting with the bytes in `first`."""
 
-    def __init__(self, arrival: _Arrival, first: bytes) -> None:
-        self._arrival = arrival
-        self._first = first
+    def __init__(self, arrival: _IncomingConnection, first: bytes) -> None:
+        self._incoming_connection = arrival
+        self._first_bytes = first
         self._name = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if self._arrival.transport.is_closing():
+        if self._incoming_connection.transport.is_closing():
             transport.close()
             return
-        host, port = _peer(self._arrival.transport, "peername")
-        self._name = "ipv4:{}:{}".format(*_peer(self.transport, "sockname"))
+        host, port = _endpoint_address(self._incoming_connection.transport, "peername")
+        self._name = "ipv4:{}:{}".format(*_endpoint_address(self.transport, "sockname"))
         _origins[self._name] = f"{peer_host(host)}:{port}"
-        self.other = self._arrival.transport
-        self._arrival.other = self.transport
-        self.transport.write(self._first)
-        self._arrival.transport.resume_reading()
+        self.other = self._incoming_connection.transport
+        self._incoming_connection.other = self.transport
+        self.transport.write(self._first_bytes)
+        self._incoming_connection.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
         _origins.pop(self._name, None)

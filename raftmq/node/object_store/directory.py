@@ -46,7 +46,7 @@ class DirectoryStore:
         return str(self._root)
 
     async def put(self, key: str, data: bytes) -> None:
-        await self._run(key, lambda: self._put(self._path(key), data))
+        await self._run_in_thread(key, lambda: self._put(self._path(key), data))
 
     async def get(self, key: str, start: int = 0, length: int | None = None) -> bytes:
         def read() -> bytes:
@@ -54,18 +54,18 @@ class DirectoryStore:
                 file.seek(start)
                 return file.read(length)
 
-        return await self._run(key, read)
+        return await self._run_in_thread(key, read)
 
     async def list(self, prefix: str = "", after: str = "") -> tuple[ObjectInfo, ...]:
         folder = self._path(prefix.removesuffix("/")) if prefix else self._root
-        return await self._run(prefix, lambda: self._list(folder, after))
+        return await self._run_in_thread(prefix, lambda: self._list(folder, after))
 
     async def copy(self, source: str, target: str) -> None:
         await self.put(target, await self.get(source))
 
     async def delete(self, key: str) -> None:
         with suppress(ObjectMissing):
-            await self._run(key, lambda: self._delete(self._path(key)))
+            await self._run_in_thread(key, lambda: self._delete(self._path(key)))
 
     def _path(self, key: str) -> Path:
         return self._root / check_key(key)
@@ -109,7 +109,7 @@ class DirectoryStore:
             for folder in path.relative_to(self._root).parents[:-1]:
                 (self._root / folder).rmdir()
 
-    async def _run(self, key: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, key: str, work: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._idle_threads.acquire()

@@ -26,7 +26,7 @@ class RetryingStore:
         self._store = store
         self._on_outage = on_outage
         self._failing_since: float | None = None
-        self._is_reported = False
+        self._is_outage_reported = False
 
     @property
     def url(self) -> str:
@@ -59,12 +59,12 @@ class RetryingStore:
                 since = self._failing_since if since is None else since
                 if now() >= since + OUTAGE_MAX_S:
                     raise
-                if now() >= since + REPORT_AFTER_S and not self._is_reported:
-                    self._is_reported = True
+                if now() >= since + REPORT_AFTER_S and not self._is_outage_reported:
+                    self._is_outage_reported = True
                     self._on_outage(f"waiting up to {OUTAGE_MAX_S / 60:.0f} minutes for the store: {error}")
             else:
                 self._failing_since = None
-                self._is_reported = False
+                self._is_outage_reported = False
                 return result
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)

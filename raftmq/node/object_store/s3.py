@@ -68,7 +68,7 @@ class S3Store:
             "pool_idle_timeout": timedelta(seconds=IDLE_TIMEOUT_S),
         }
         if options.ca_bundle:
-            client["root_certificate"] = _read_authorities(options.ca_bundle)
+            client["root_certificate"] = _read_ca_bundle(options.ca_bundle)
         try:
             self._store = obstore.store.S3Store(
                 bucket,
@@ -78,7 +78,7 @@ class S3Store:
                 retry_config={"max_retries": RETRIES, "retry_timeout": timeout},
             )
         except (exceptions.BaseError, ValueError) as error:
-            raise StoreMisconfigured(f"{self._url} cannot be opened: {_summary(error)}") from error
+            raise StoreMisconfigured(f"{self._url} cannot be opened: {_error_first_line(error)}") from error
 
     @property
     def url(self) -> str:
@@ -147,7 +147,7 @@ class S3Store:
         except TimeoutError:
             raise StoreUnavailable(f"{place}: the store did not respond within {timeout_s:g} s", key) from None
         except (exceptions.BaseError, OSError) as error:
-            kind, problem = _diagnose(error, if_not_found)
+            kind, problem = _classify_error(error, if_not_found)
             raise kind(f"{place}: {problem}", key) from error
 
 
@@ -170,7 +170,7 @@ def _config(options: StoreOptions) -> S3Config:
     return config
 
 
-def _read_authorities(path: str) -> bytes:
+def _read_ca_bundle(path: str) -> bytes:
     try:
         content = read_secret_file(Path(path), "replace").encode()
     except OSError as error:
@@ -180,7 +180,7 @@ def _read_authorities(path: str) -> bytes:
     return content
 
 
-def _diagnose(error: Exception, if_not_found: type[ObjectStoreError]) -> tuple[type[ObjectStoreError], str]:
+def _classify_error(error: Exception, if_not_found: type[ObjectStoreError]) -> tuple[type[ObjectStoreError], str]:
     """Classify an error of obstore. It reports most responses as GenericError, with the status only in the text."""
     status = int(match[1]) if (match := _STATUS.search(str(error))) else 0
     code = match[1] if (match := _CODE.search(str(error))) else ""
@@ -204,9 +204,9 @@ def _diagnose(error: Exception, if_not_found: type[ObjectStoreError]) -> tuple[t
     if "redirect without LOCATION" in str(error) or code in ("PermanentRedirect", "AuthorizationHeaderMalformed"):
         return StoreMisconfigured, "the bucket is in another region: set AWS_REGION"
     if 400 <= status < 500 and status not in (408, 409, 429) and code not in _TEMPORARY:
-        return StoreMisconfigured, f"the store rejected the request: {_summary(error)}"
-    return StoreUnavailable, f"the store is unavailable: {_summary(error)}"
+        return StoreMisconfigured, f"the store rejected the request: {_error_first_line(error)}"
+    return StoreUnavailable, f"the store is unavailable: {_error_first_line(error)}"
 
 
-def _summary(error: Exception) -> str:
+def _error_first_line(error: Exception) -> str:
     return str(error).partition("\n")[0]

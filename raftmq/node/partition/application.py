@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.ids import GroupId, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import StateMachine, TopicKind
-from raftmq.core.state_machine_factory import machine_of
+from raftmq.core.state_machine_factory import new_machine_for_group
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.replica.in_sync import InSyncSet
@@ -25,10 +25,10 @@ class BrokerApplication:
         # The first two are called for every record, so they are not wrapped in methods.
         self.note_progress = self.maintenance.on_progress
         self.next_deadline = self.maintenance.deadline
-        self.propose_due = self.maintenance.propose
+        self.propose_due_commands = self.maintenance.propose
 
     def create_machine(self, group: GroupId, kind: TopicKind) -> StateMachine:
-        return machine_of(group, kind)
+        return new_machine_for_group(group, kind)
 
     def add_replica(self, replica: Replica) -> None:
         self._replicas[replica.id] = replica

@@ -29,7 +29,7 @@ UNRECORDED_MIN_MS = 1_000
 """No checkpoint is written while less than this time is missing from the log."""
 
 
-def tick_draft(stamp: Stamp) -> Proposal:
+def clock_checkpoint_proposal(stamp: Stamp) -> Proposal:
     """Return a proposal for a log entry that only records the current time, so that the state machine's timers
     advance."""
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
@@ -40,7 +40,7 @@ def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> b
     (`log_tick`), so that pending timers keep their progress after a restart or a leader change.
     """
     machine = replica.machine
-    since = machine.log_tick if hands_over else replica.checkpoints_from
+    since = machine.log_tick if hands_over else replica.tick_checkpoints_from
     return (
         since is not None
         and log_tick - machine.log_tick >= max(UNRECORDED_MIN_MS, machine.log_tick - since)

@@ -21,12 +21,12 @@ from raftmq.errors import (
     RaftmqError,
     StorageFull,
 )
-from raftmq.node.io_interfaces import Clock, DiskLevel
+from raftmq.node.io_interfaces import Clock, DiskSpaceLevel
 from raftmq.node.partition.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.partition.leader.backpressure import Backpressure, PartitionOf
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment, TransactionEnd
-from raftmq.node.partition.log_maintenance import LogMaintenance, trim_draft
+from raftmq.node.partition.log_maintenance import LogMaintenance, trim_proposal
 from raftmq.node.partition.partition_reader import OffsetBounds, PartitionReader
 from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS, LocalReplicas, complete_future
 from raftmq.node.replica.log import Stamp
@@ -70,7 +70,7 @@ class LocalPartitions(PartitionReader):
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms
         self.scheduler.paused_s = replicas.paused_s
-        replicas.write_backlog.set_capacity(budget.capacity)
+        replicas.write_backlog.set_limit_from_memory(budget.capacity)
         self.backpressure = Backpressure(maintenance, clock, partition_of, name_of_queue)
         self.restore_gap = NEVER_RESTORED
         """The time that this cluster lost when it was restored from a backup."""
@@ -79,7 +79,7 @@ class LocalPartitions(PartitionReader):
         self.memory_bytes = memory_bytes
         """The limit on `held_bytes`, across all partitions."""
         self._early_appends: dict[tuple[GroupId, Flow | None], int] = {}
-        """How many appends of each connection are in ``_until_serving_in_order``."""
+        """How many appends of each connection are in ``_wait_for_leader_in_order``."""
 
     # -- appending -------------------------------------------------------------------------------------------------
 
@@ -90,7 +90,7 @@ class LocalPartitions(PartitionReader):
         outcome as far as it is known.
 
         `in_turn` controls when the entry is proposed: messages that are settled with a batch must not change meanwhile.
-        Besides the admission errors, this raises those of ``SettledBatches.draft``.
+        Besides the admission errors, this raises those of ``SettledBatches.build_proposal``.
         """
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
         done = partial(complete_future, answer)
@@ -115,7 +115,7 @@ class LocalPartitions(PartitionReader):
         try:
             self._propose(group_id, group.leadership, append, now)
         except BaseException:
-            self._abandon(group_id, request)
+            self._release_request_memory(group_id, request)
             raise
         return True
 
@@ -124,7 +124,7 @@ class LocalPartitions(PartitionReader):
     ) -> None:
         """Start an append once a new leader can serve, the partition has space, and `in_turn` allows it."""
         arrived = self._clock.tick()
-        await self._until_serving_in_order(group_id, Tick(arrived + timeout_ms))
+        await self._wait_for_leader_in_order(group_id, Tick(arrived + timeout_ms))
         append = self._reserve_memory(group_id, request, arrived, timeout_ms, done)
         is_proposed = False
 
@@ -135,13 +135,13 @@ class LocalPartitions(PartitionReader):
 
         try:
             until = self._room_deadline(self._leader(group_id), request, append.deadline, timeout_ms)
-            await (in_turn(propose) if until is None else self._with_room(group_id, propose, until, in_turn))
+            await (in_turn(propose) if until is None else self._propose_when_room(group_id, propose, until, in_turn))
         except BaseException:
             if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
-                self._abandon(group_id, request)
+                self._release_request_memory(group_id, request)
             raise
 
-    async def _until_serving_in_order(self, group_id: GroupId, deadline: Tick) -> None:
+    async def _wait_for_leader_in_order(self, group_id: GroupId, deadline: Tick) -> None:
         """Wait until the leader can serve, and the connection's earlier appends have continued.
 
         Those are all woken when it begins to serve, but run only later. The steps of a connection keep their order, so
@@ -176,14 +176,14 @@ class LocalPartitions(PartitionReader):
 
         return PendingAppend(request, arrived, Tick(arrived + timeout_ms), on_answer)
 
-    def _abandon(self, group_id: GroupId, request: AppendRequest) -> None:
+    def _release_request_memory(self, group_id: GroupId, request: AppendRequest) -> None:
         """Release the memory of a request that was not proposed."""
         self.held_bytes -= request.records.size
         self._replicas.touch(group_id)  # records that were accumulated before these were appended all the same
 
     def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend, now: Tick) -> None:
         if self.budget.is_full:
-            self.budget.check_state(leader.growing_state_bytes(append.request, now, self._clock.wall_ms()))
+            self.budget.check_state_may_grow(leader.growing_state_bytes(append.request, now, self._clock.wall_ms()))
         room = self.backpressure.room(group_id, append.request, now) if append.request.limits.is_bounded else None
         if leader.append(append, now, self._clock.wall_ms(), room):
             self._replicas.touch(group_id)
@@ -198,7 +198,7 @@ class LocalPartitions(PartitionReader):
 
     def _expect_memory(self, size: int) -> None:
         """Raise an error if this node lacks disk space or memory for `size` more bytes."""
-        if self._replicas.heartbeats.disk is not DiskLevel.AMPLE:
+        if self._replicas.heartbeats.disk is not DiskSpaceLevel.AMPLE:
             node = self._replicas.me.node
             raise StorageFull(
                 f"the disk of node {node} is almost full: it rejects records until space is freed",
@@ -225,7 +225,7 @@ class LocalPartitions(PartitionReader):
             return None
         return Tick(deadline - timeout_ms // 10)
 
-    async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
+    async def _propose_when_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
         """Wait until a full partition has space for an append, and then propose it. Waiting appends go in order of
         arrival. Raises QueueFull if there is no space by `until`."""
         async with self.backpressure.wait_in_line(group_id, until) as line:
@@ -316,7 +316,7 @@ class LocalPartitions(PartitionReader):
                 continue
             replica = self._require_leader(group_id)
             await self._replicas.command(
-                group_id, trim_draft(replica.machine, trim, self._stamp(replica)), deadline - now
+                group_id, trim_proposal(replica.machine, trim, self._stamp(replica)), deadline - now
             )
         return bounds
 

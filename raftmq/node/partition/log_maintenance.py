@@ -19,7 +19,7 @@ An entry and its payload are removed together. So at any time an entry can be se
 follower needs either appends or a snapshot, never something in between.
 
 A leader checks a log for records to remove only after the log or its settings have changed, or when its oldest extent
-reaches the age limit (``_idle_for_ms``). So idle partitions cost nothing.
+reaches the age limit (``_next_work_in_ms``). So idle partitions cost nothing.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
-from raftmq.common.aligned_timers import turn_after
+from raftmq.common.aligned_timers import next_aligned_tick
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, QueueId, Tick
 from raftmq.core.consumer_groups import commands as group_commands
-from raftmq.core.consumer_groups.commands import Trim
+from raftmq.core.consumer_groups.commands import TrimRaftLog
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import TrimCommand
@@ -44,8 +44,8 @@ from raftmq.core.records.state_machine import StateMachine
 from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
-from raftmq.node.partition.clock_checkpoints import has_timers, is_checkpoint_due, tick_draft
-from raftmq.node.partition.compaction.policy import Compaction, Compactor
+from raftmq.node.partition.clock_checkpoints import clock_checkpoint_proposal, has_timers, is_checkpoint_due
+from raftmq.node.partition.compaction.policy import CompactionSettings, Compactor
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.maintenance_schedule import Deadlines
@@ -124,7 +124,7 @@ def _releasable_prefix(extents: Extents, gone: int, needed_from: LogIndex, held_
     """Return the first log index that must stay on disk, and the bytes freed by removing the entries before it. Only
     the `gone` oldest ranges of entries may be removed, and some are kept for replicas that are behind.
     """
-    position = extents.releasable(gone, needed_from, held_bytes_max)
+    position = extents.deletable_count(gone, needed_from, held_bytes_max)
     if position == 0:
         return LogIndex(0), 0
     return LogIndex(extents[position - 1].last_index + 1), sum(extents[at].size for at in range(position))
@@ -136,7 +136,7 @@ WAITED_FOR = 10
 """No entries are kept for a replica whose node is down, or has been silent for this number of election timeouts."""
 
 
-def _worth_removing(replica: Replica, done_below: Offset) -> Offset:
+def _consumed_trim_offset(replica: Replica, done_below: Offset) -> Offset:
     """Return the offset below which to remove consumed records now.
 
     Messages in flight have to be copied out of the log first. That is not done if they are large and make up much of
@@ -159,33 +159,33 @@ class LogMaintenance:
         self._retention: dict[GroupId, Retention] = {}
         self.changed_queues: set[GroupId] = set()
         """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
-        self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
+        self._save_needed_records: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self._queue_ids_of: Callable[[GroupId], Iterable[QueueId]] = lambda group: ()
-        self.compactor = Compactor(lambda group, below: self._hold(group, below))
+        self.compactor = Compactor(lambda group, below: self._save_needed_records(group, below))
         self.overflows = Overflows()
         """Counts of the records that depth limits rejected or dropped."""
-        self._removes_acked: set[GroupId] = set()
+        self._groups_removing_acked: set[GroupId] = set()
         """Partitions whose topic is known not to be compacted. Only in these do queue groups remove the records that
         they have acknowledged: a trim removes a prefix, and would take the latest value of a key with it. A node that
         has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
-        self.consumed_positions = ConsumedPositions(hosted.get, self._removes_acked.__contains__)
-        self._hosted = hosted
-        self._windows_interval = settings.flush_interval
+        self.consumed_positions = ConsumedPositions(hosted.get, self._groups_removing_acked.__contains__)
+        self._local_replicas = hosted
+        self._dedup_check_interval = settings.flush_interval
         self._trim_interval = TRIM_INTERVAL * settings.raft.election_timeout
-        self._waited_for = WAITED_FOR * settings.raft.election_timeout
+        self._replica_silence_max = WAITED_FOR * settings.raft.election_timeout
         self.held_bytes_max = settings.held_bytes_max
-        self._reclaim_bytes = RECLAIM_BYTES
-        self._prepared: dict[GroupId, TrimCommand] = {}
+        self._reclaim_bytes_min = RECLAIM_BYTES
+        self._prepared_trims: dict[GroupId, TrimCommand] = {}
         """The pending trims for which queue groups were last asked to copy the records that they still need."""
-        self._windows: dict[GroupId, Window] = {}
-        self._unset: set[GroupId] = set()
+        self._dedup_windows: dict[GroupId, Window] = {}
+        self._dedup_windows_to_check: set[GroupId] = set()
         """Partitions whose deduplication window may differ from the configured one."""
         self._changed: set[GroupId] = set()
         """Groups whose log, settings or leader may have changed since the last check for records to remove."""
         self._deadlines = Deadlines()
-        self._trimming: set[GroupId] = set()
+        self._trims_in_flight: set[GroupId] = set()
         """Partitions with a trim that was proposed here, and is not decided yet."""
-        self._unfinished: set[GroupId] = set()
+        self._unfinished_trims: set[GroupId] = set()
         """Partitions whose last trim was only one step of a larger one. The next step follows at once."""
         self._next_trim = self._next_windows = now
 
@@ -193,31 +193,39 @@ class LogMaintenance:
         self,
         retention: Mapping[GroupId, Retention],
         windows: Mapping[GroupId, Window],
-        compaction: Mapping[GroupId, Compaction] | None = None,
+        compaction: Mapping[GroupId, CompactionSettings] | None = None,
     ) -> None:
         """Replace the topic settings of all local partitions: retention, the deduplication window for message ids, and
         compaction. Partitions that are not listed keep all records and remember no ids."""
-        self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
+        self._retention, self._dedup_windows, self._dedup_windows_to_check = (
+            dict(retention),
+            dict(windows),
+            set(windows),
+        )
         self.compactor.settings = dict(compaction or {})
-        self._changed.update(self._hosted)
-        self._removes_acked.update(retention)
-        self._removes_acked.difference_update(self.compactor.settings)
+        self._changed.update(self._local_replicas)
+        self._groups_removing_acked.update(retention)
+        self._groups_removing_acked.difference_update(self.compactor.settings)
 
     def apply_to(
-        self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
+        self,
+        group_id: GroupId,
+        retention: Retention | None,
+        window: Window | None,
+        compaction: CompactionSettings | None,
     ) -> None:
         """Set the retention, deduplication window and compaction settings of one partition. None removes a setting."""
         self._changed.add(group_id)
-        _put(self._retention, group_id, retention)
-        _put(self._windows, group_id, window)
-        _put(self.compactor.settings, group_id, compaction)
-        (self._unset.discard if window is None else self._unset.add)(group_id)
-        (self._removes_acked.add if compaction is None else self._removes_acked.discard)(group_id)
+        _set_or_remove(self._retention, group_id, retention)
+        _set_or_remove(self._dedup_windows, group_id, window)
+        _set_or_remove(self.compactor.settings, group_id, compaction)
+        (self._dedup_windows_to_check.discard if window is None else self._dedup_windows_to_check.add)(group_id)
+        (self._groups_removing_acked.add if compaction is None else self._groups_removing_acked.discard)(group_id)
 
     def clear_settings(self, group_id: GroupId) -> None:
         """Forget the settings of a partition that is not assigned to this node."""
         self.apply_to(group_id, None, None, None)
-        self._removes_acked.discard(group_id)
+        self._groups_removing_acked.discard(group_id)
 
     def retention(self, group_id: GroupId) -> Retention | None:
         """Return the retention of a partition, or None if it keeps everything."""
@@ -230,14 +238,14 @@ class LogMaintenance:
         if isinstance(machine, PartitionMachine) and machine.queues.groups:
             self.changed_queues.add(replica.id)
 
-    def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
+    def set_pre_trim_callback(self, hold: Callable[[GroupId, Offset], bool]) -> None:
         """Set the callback that runs before a partition's records below an offset are removed. It saves a separate copy
         of the records that work queues (queue groups) may still need, and returns False if there is no capacity for
         them.
         """
-        self._hold = hold
+        self._save_needed_records = hold
 
-    def wait_for_queue_groups(self, queue_ids_of: Callable[[GroupId], Iterable[QueueId]]) -> None:
+    def set_queue_group_lookup(self, queue_ids_of: Callable[[GroupId], Iterable[QueueId]]) -> None:
         """Set the callback that lists a partition's queue groups according to the metadata, even if it is outdated.
 
         Nothing is removed or compacted until the partition has registered them all, because only then does it know
@@ -253,13 +261,13 @@ class LogMaintenance:
     def on_leadership_began(self, group_id: GroupId) -> None:
         """Record that this node has begun to lead the Raft group."""
         self._changed.add(group_id)
-        if group_id in self._windows:
-            self._unset.add(group_id)
+        if group_id in self._dedup_windows:
+            self._dedup_windows_to_check.add(group_id)
 
     def on_replica_dropped(self, group_id: GroupId) -> None:
-        self._unset.discard(group_id)
+        self._dedup_windows_to_check.discard(group_id)
         self.changed_queues.discard(group_id)
-        self._prepared.pop(group_id, None)
+        self._prepared_trims.pop(group_id, None)
 
     def tune(
         self,
@@ -271,15 +279,15 @@ class LogMaintenance:
     ) -> None:
         """Override the intervals and size thresholds for removing old records, because the defaults take too long for
         tests and simulations. See ``plan_trim``."""
-        self._changed.update(self._hosted)
+        self._changed.update(self._local_replicas)
         self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
-        self._waited_for = self._waited_for if waited_for is None else waited_for
+        self._replica_silence_max = self._replica_silence_max if waited_for is None else waited_for
         self.held_bytes_max = self.held_bytes_max if held_bytes_max is None else held_bytes_max
-        self._reclaim_bytes = self._reclaim_bytes if reclaim_bytes is None else reclaim_bytes
+        self._reclaim_bytes_min = self._reclaim_bytes_min if reclaim_bytes is None else reclaim_bytes
 
     def deadline(self) -> Tick:
         """Return when the next periodic task is due."""
-        return Tick(0) if self._unfinished else min(self._next_trim, self._next_windows)
+        return Tick(0) if self._unfinished_trims else min(self._next_trim, self._next_windows)
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -288,51 +296,55 @@ class LogMaintenance:
         this node leads. Return the Raft groups with a proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
-            self._next_windows = turn_after(now, self._windows_interval)
-            proposed += [group_id for group_id in sorted(self._unset) if self._set(group_id, now, wall_ms)]
+            self._next_windows = next_aligned_tick(now, self._dedup_check_interval)
+            proposed += [
+                group_id
+                for group_id in sorted(self._dedup_windows_to_check)
+                if self._propose_dedup_window(group_id, now, wall_ms)
+            ]
         if now >= self._next_trim:
-            proposed += self._trim(now, wall_ms)
-        while self._unfinished:
-            self._unfinished.remove(group_id := min(self._unfinished))
-            replica = self._hosted.get(group_id)
-            if replica is not None and self._propose(replica, self._retention.get(group_id), now, wall_ms):
+            proposed += self._trim_due_partitions(now, wall_ms)
+        while self._unfinished_trims:
+            self._unfinished_trims.remove(group_id := min(self._unfinished_trims))
+            replica = self._local_replicas.get(group_id)
+            if replica is not None and self._propose_trim(replica, self._retention.get(group_id), now, wall_ms):
                 proposed.append(group_id)
         return proposed
 
-    def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
+    def _propose_dedup_window(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
         """Propose the partition's configured deduplication window if it uses another, and return whether it was
         proposed. Only the leader changes the window, so it needs no further check until the settings or the leader
         change.
         """
-        group = self._hosted.get(group_id)
-        window = self._windows[group_id]
+        group = self._local_replicas.get(group_id)
+        window = self._dedup_windows[group_id]
         leadership = None if group is None else group.leadership
         if not isinstance(leadership, PartitionLeader) or leadership.is_dedup_window_current(window):
-            self._unset.discard(group_id)
+            self._dedup_windows_to_check.discard(group_id)
             return False
-        return leadership.remember_ids(window, now, wall_ms)
+        return leadership.propose_dedup_window(window, now, wall_ms)
 
-    def _trim(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        self._next_trim = turn_after(now, self._trim_interval)
+    def _trim_due_partitions(self, now: Tick, wall_ms: int) -> list[GroupId]:
+        self._next_trim = next_aligned_tick(now, self._trim_interval)
         changed = self._changed
         self._changed = set()
         proposed: list[GroupId] = []
         for group_id in sorted(changed.union(self._deadlines.take_due(now, wall_ms))):
-            group = self._hosted.get(group_id)
+            group = self._local_replicas.get(group_id)
             if group is None or group.leadership is None:
                 continue
             if self._propose_removal(group, now, wall_ms) or self.checkpoint_clock(group, now, wall_ms):
                 proposed.append(group_id)
-            self._deadlines.set(group, self._idle_for_ms(group, now, wall_ms), now, wall_ms)
+            self._deadlines.set(group, self._next_work_in_ms(group, now, wall_ms), now, wall_ms)
         return proposed
 
     def _propose_removal(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
         if self._lacks_queue_group(replica):
             return False
         retention = self._retention.get(replica.id)
-        return self._propose(replica, retention, now, wall_ms) or self._compact(replica, now, wall_ms)
+        return self._propose_trim(replica, retention, now, wall_ms) or self._compact(replica, now, wall_ms)
 
-    def _idle_for_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
+    def _next_work_in_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
         """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and
         settings do not change, or None if it never will. Return 0 if the time also depends on something else, such as
         followers or consumer groups."""
@@ -350,7 +362,7 @@ class LogMaintenance:
         wall_ms = replica.stamp(now, wall_ms).wall_ms
         if gone := _count_expired_extents(extents, retention, machine.log_start_offset, wall_ms):
             has_records = extents[gone - 1].next_offset > machine.log_start_offset
-            if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes:
+            if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes_min:
                 return 0
         if gone == len(extents) or not retention.age_ms:
             return None
@@ -370,9 +382,9 @@ class LogMaintenance:
         if not is_checkpoint_due(replica, stamp.log_tick, hands_over=hands_over):
             return False
         if isinstance(replica.machine, PartitionMachine):
-            draft = tick_draft(stamp)
+            draft = clock_checkpoint_proposal(stamp)
         else:
-            draft = trim_draft(replica.machine, TrimCommand(Offset(0)), stamp)
+            draft = trim_proposal(replica.machine, TrimCommand(Offset(0)), stamp)
         try:
             replica.propose_command(draft, lambda _: None)
         except RaftError:
@@ -383,31 +395,31 @@ class LogMaintenance:
         if replica.id not in self.compactor.settings or not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
-        return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self.held_bytes_max)
+        return self.compactor.propose(replica, stamp, self._first_needed_index(replica, now), self.held_bytes_max)
 
     def _effective_retention(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
         """Return a partition's effective retention: the topic's limits, adjusted for the records that its work queues
         (queue groups) have finished or still need. Return None if nothing is to be removed.
         """
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
-        done_below = self.consumed_positions.done_below(replica.id, now)
+        done_below = self.consumed_positions.acknowledged_below(replica.id, now)
         if done_below is not None:
             agreed = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, done_below)
             retention = replace(
                 retention or Retention(),
-                done_below=max(_worth_removing(replica, agreed), replica.machine.log_start_offset),
+                done_below=max(_consumed_trim_offset(replica, agreed), replica.machine.log_start_offset),
                 kept_from=agreed
                 if queues and queues.retains_for_all_groups()
-                else self.consumed_positions.kept_from(replica.id, now),
+                else self.consumed_positions.first_offset_to_keep(replica.id, now),
             )
         elif retention is not None and queues:
-            retention = replace(retention, kept_from=self.consumed_positions.kept_from(replica.id, now))
+            retention = replace(retention, kept_from=self.consumed_positions.first_offset_to_keep(replica.id, now))
         if retention is None and replica.machine.log_start_offset:
             return Retention()  # records were deleted, and their entries kept for a replica that was behind
         return retention
 
-    def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
-        if replica.id in self._trimming or not replica.can_serve():
+    def _propose_trim(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
+        if replica.id in self._trims_in_flight or not replica.can_serve():
             return False
         retention = self._effective_retention(replica, retention, now)
         if retention is None:
@@ -420,9 +432,9 @@ class LogMaintenance:
             log_start=replica.machine.log_start_offset,
             raft_start=replica.machine.raft_start,
             wall_ms=stamp.wall_ms,
-            needed_from=self._needed_from(replica, now),
+            needed_from=self._first_needed_index(replica, now),
             held_bytes_max=self.held_bytes_max,
-            reclaim_bytes=self._reclaim_bytes,
+            reclaim_bytes=self._reclaim_bytes_min,
         )
         if command is None:
             return False
@@ -432,19 +444,19 @@ class LogMaintenance:
             )
             if command is None:
                 return False
-        step = _first_step(replica, command)
+        step = _first_trim_step(replica, command)
         log_start = replica.machine.log_start_offset
 
         def on_done(_answer: object) -> None:
-            self._trimming.discard(replica.id)
+            self._trims_in_flight.discard(replica.id)
             if step != command and replica.machine.log_start_offset > log_start:
-                self._unfinished.add(replica.id)
+                self._unfinished_trims.add(replica.id)
 
         try:
-            replica.propose_command(trim_draft(replica.machine, step, stamp), on_done)
+            replica.propose_command(trim_proposal(replica.machine, step, stamp), on_done)
         except RaftError:
             return False  # leadership is being transferred, or the quorum is slow: retry at the next check
-        self._trimming.add(replica.id)
+        self._trims_in_flight.add(replica.id)
         return True
 
     def next_deletion_command(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
@@ -452,10 +464,10 @@ class LogMaintenance:
         leads. It may take several. Return None while work queues (queue groups) are still saving copies of the records
         that they need; call again shortly. Raises PreconditionFailed if they retain some of the records.
         """
-        replica = self._hosted[group_id]
+        replica = self._local_replicas[group_id]
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         if queues:
-            needed = queues.needed_from()
+            needed = queues.first_needed_offset()
             if needed is not None and needed < before:
                 raise PreconditionFailed(
                     f"work queues (queue groups) retain unacknowledged records from offset {needed} on: seek these "
@@ -463,8 +475,8 @@ class LogMaintenance:
                     field="before_offset",
                     metadata={"needed_from": str(needed)},
                 )
-            if queues.deletable_below(min(before, queues.known_below())) < before:
-                if not self._hold(group_id, before):
+            if queues.deletable_below(min(before, queues.enqueued_below_offset())) < before:
+                if not self._save_needed_records(group_id, before):
                     raise PreconditionFailed(
                         "the records cannot be deleted: work queues (queue groups) still need some as in-flight, "
                         "delayed or dead-lettered messages, and have no capacity to keep copies outside the log",
@@ -472,8 +484,10 @@ class LogMaintenance:
                     )
                 return None
         gone = sum(extent.next_offset <= before for extent in replica.extents)
-        kept_from, _ = _releasable_prefix(replica.extents, gone, self._needed_from(replica, now), self.held_bytes_max)
-        return _first_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
+        kept_from, _ = _releasable_prefix(
+            replica.extents, gone, self._first_needed_index(replica, now), self.held_bytes_max
+        )
+        return _first_trim_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
 
     def _limit_to_removable(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
@@ -482,14 +496,14 @@ class LogMaintenance:
         Records that a work queue (queue group) still needs are first copied to separate storage, and then removed like
         the rest. If they cannot be copied, they stay, and so do all later records.
         """
-        before = self._prepared.pop(group_id, None)
+        before = self._prepared_trims.pop(group_id, None)
         wanted = command.log_start_offset
-        free = queues.deletable_below(min(wanted, queues.known_below()))
+        free = queues.deletable_below(min(wanted, queues.enqueued_below_offset()))
         if free == wanted:
             return command
-        if not self._hold(group_id, wanted):
+        if not self._save_needed_records(group_id, wanted):
             return TrimCommand(free) if free > log_start else None
-        self._prepared[group_id] = command
+        self._prepared_trims[group_id] = command
         if before is None:
             return None
         # Trim no further than planned at the last check, because there are always new records to copy first.
@@ -505,36 +519,37 @@ class LogMaintenance:
         replicas that are behind.
         """
         return _releasable_prefix(
-            replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max
+            replica.extents, len(replica.extents), self._first_needed_index(replica, now), held_bytes_max
         )
 
-    def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
-        return replica.first_needed_index(now, self._waited_for)
+    def _first_needed_index(self, replica: Replica, now: Tick) -> LogIndex:
+        return replica.first_needed_index(now, self._replica_silence_max)
 
 
-def _first_step(replica: Replica, command: TrimCommand) -> TrimCommand:
-    """Return `command`, or a shorter trim if applying all of it would take too long (``PartitionMachine.trim_step``).
+def _first_trim_step(replica: Replica, command: TrimCommand) -> TrimCommand:
+    """Return `command`, or a shorter trim if applying all of it would take too long
+    (``PartitionMachine.next_trim_offset``).
 
     A shorter trim leaves the Raft start to the last step.
     """
     machine = replica.machine
     wanted = command.log_start_offset
-    start = machine.trim_step(wanted) if isinstance(machine, PartitionMachine) else wanted
+    start = machine.next_trim_offset(wanted) if isinstance(machine, PartitionMachine) else wanted
     return command if start == wanted else TrimCommand(start)
 
 
-def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
+def _set_or_remove(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
     if value is None:
         settings.pop(group_id, None)
     else:
         settings[group_id] = value
 
 
-def trim_draft(machine: StateMachine, command: TrimCommand, stamp: Stamp) -> Proposal:
+def trim_proposal(machine: StateMachine, command: TrimCommand, stamp: Stamp) -> Proposal:
     """Return the Raft proposal for a command that removes old log entries, encoded for the type of `machine`."""
     if isinstance(machine, GroupsMachine):
-        return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)
+        return Proposal(group_commands.VERSION, 0, group_commands.encode(TrimRaftLog(command.raft_start)), stamp=stamp)
     if isinstance(machine, TransactionsMachine):
-        trim = transaction_commands.Trim(command.raft_start)
+        trim = transaction_commands.TrimLog(command.raft_start)
         return Proposal(transaction_commands.VERSION, 0, transaction_commands.encode(trim), stamp=stamp)
     return Proposal(commands.VERSION, 0, commands.encode(command), stamp=stamp)

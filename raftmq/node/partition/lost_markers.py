@@ -22,14 +22,14 @@ def with_abort_markers(rows: list[BatchRow], aborted: Sequence[AbortedTransactio
     if not aborted or not any(row.span for row in rows):
         return rows
     by_marker = sorted(aborted, key=attrgetter("marker"))
-    return [part for row in rows for part in (_split(row, by_marker) if _is_placeholder(row) else (row,))]
+    return [part for row in rows for part in (_split_placeholder(row, by_marker) if _is_placeholder(row) else (row,))]
 
 
 def _is_placeholder(row: BatchRow) -> bool:
     return bool(row.span) and types_pb2.BatchHeader.FromString(row.header).message_id == LOST_ID
 
 
-def _split(row: BatchRow, by_marker: Sequence[AbortedTransaction]) -> Iterator[BatchRow]:
+def _split_placeholder(row: BatchRow, by_marker: Sequence[AbortedTransaction]) -> Iterator[BatchRow]:
     def gap(offsets: range) -> list[BatchRow]:
         return [BatchRow.of(placeholder(row.index, row.term, offsets, 0, row.wall_ms))] if offsets else []
 

@@ -15,7 +15,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, Offset, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import AbortedHistory, AbortedTransaction, BatchFilter, Transactions
-from raftmq.core.records.batch import FLAG_CONTROL, open_records
+from raftmq.core.records.batch import FLAG_CONTROL, decode_records_lazily
 from raftmq.core.records.manifest import RemoteSegment
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import (
@@ -25,16 +25,16 @@ from raftmq.errors import (
     OffsetOutOfRange,
 )
 from raftmq.node.io_interfaces import BatchRow, Clock
-from raftmq.node.partition.compaction.segment import first_since, read_records
+from raftmq.node.partition.compaction.segment import first_offset_since, read_records
 from raftmq.node.partition.leader.append import Traffic
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.partition.lost_markers import with_abort_markers
 from raftmq.node.replica.local_replicas import LocalReplicas, complete_future
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
-from raftmq.node.replica.tiers.remote_log import RemoteLog, no_remote_log
+from raftmq.node.replica.tiers.remote_log import RemoteLog, raise_no_tiered_storage
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Flow, await_with_priority, current_flow, must_pause, pause
+from raftmq.node.scheduling.scheduler import Flow, await_with_priority, current_flow, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
 
 T = TypeVar("T")
@@ -118,9 +118,9 @@ class PartitionReader:
         self.reader = reader
         self.remote = remote
         self._clock = clock
-        self._waits: dict[asyncio.Timeout, GroupId] = {}
+        self._waiting_fetches: dict[asyncio.Timeout, GroupId] = {}
         """The timeouts of the calls that are waiting for records."""
-        self._disk_reads: WeakValueDictionary[Flow, asyncio.Semaphore] = WeakValueDictionary()
+        self._disk_read_semaphores: WeakValueDictionary[Flow, asyncio.Semaphore] = WeakValueDictionary()
 
     def _require_leader(self, group_id: GroupId) -> Replica:
         return self._replicas.expect_leader(group_id)
@@ -210,24 +210,24 @@ class PartitionReader:
         machine = replica.machine
         if offset < replica.compaction_state.readable_before or not isinstance(machine, PartitionMachine):
             return None
-        held = replica.tail.batches(offset, _end(replica, sight), max_bytes)
+        held = replica.tail.batches(offset, _visible_end_offset(replica, sight), max_bytes)
         if not held:
             return None
         rows = [BatchRow.of(entry) for entry in held]
-        part = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted_history)
+        part = _UnfilteredRead.of(rows, offset, machine.transactions.began, machine.transactions.aborted_history)
         aborted = part.aborted_transactions()
         return FetchResult(with_abort_markers(rows, aborted), self._bounds(replica), part.next_offset, aborted)
 
     def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
-        leading. It is called in the middle of a round. Return the number to pass to ``unwatch``.
+        leading. It is called in the middle of a round. Return the number to pass to ``unwatch_offset``.
         """
         return self._replicas.barriers.watch(
             self._require_leader(group_id), offset, done, stable=sight is not Visibility.ALL
         )
 
-    def unwatch(self, group_id: GroupId, number: int) -> None:
-        self._replicas.barriers.unwatch(group_id, number)
+    def unwatch_offset(self, group_id: GroupId, number: int) -> None:
+        self._replicas.barriers.unwatch_offset(group_id, number)
 
     def is_in_sync_follower(self, group_id: GroupId) -> bool:
         """Return whether the local replica follows a leader, and is in sync according to that leader's last
@@ -270,7 +270,7 @@ class PartitionReader:
         aborted = dict[AbortedTransaction, None]()
         size = 0
         while True:
-            if not batches and offset < _end(group, sight):
+            if not batches and offset < _visible_end_offset(group, sight):
                 max_bytes = memory.affordable_bytes(max_bytes)
                 await memory.acquire(max(max_bytes, memory.size))
                 group = hold(group_id)
@@ -284,7 +284,7 @@ class PartitionReader:
                 await memory.acquire(size)
                 size = 0
                 continue
-            if must_pause():
+            if is_budget_exhausted():
                 await pause()
             group = hold(group_id)
             if batches and part.batches and part.batches[0].base_offset < offset:
@@ -297,7 +297,7 @@ class PartitionReader:
             size = size if batches else 0
             aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else part.aborted_transactions()))
             min_bytes -= sum(len(batch.payload) for batch in more)
-            is_all = part.next_offset in (offset, _end(group, sight))
+            is_all = part.next_offset in (offset, _visible_end_offset(group, sight))
             offset = part.next_offset
             if not is_all and not batches:
                 continue
@@ -338,40 +338,40 @@ class PartitionReader:
 
     async def _read(
         self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
-    ) -> _Part:
-        end = _end(replica, sight)
+    ) -> _UnfilteredRead:
+        end = _visible_end_offset(replica, sight)
         # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
         transactions = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began = transactions.began
         aborted = transactions.aborted_history
         if offset >= end:
-            return _Part([], offset, began, aborted)
+            return _UnfilteredRead([], offset, began, aborted)
         if offset >= replica.compaction_state.readable_before:
             held = replica.tail.batches(offset, end, max_bytes)
             if held is not None:
-                return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
+                return _UnfilteredRead.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
         generation = replica.generation
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             if segments := _evicted_segments(replica, offset):
                 batches = await self.remote_log().batches(replica.id, segments, offset, end, max_bytes)
-                return _Part.of(batches, offset, began, aborted)
+                return _UnfilteredRead.of(batches, offset, began, aborted)
             try:
                 if not replica.is_compacted:
-                    batches = await self._from_disk(
+                    batches = await self._run_limited_disk_read(
                         partial(self.reader.read_batches, generation, offset, end, max_bytes)
                     )
                     if not batches and _evicted_segments(replica, offset):
                         return await self._read(replica, offset, max_bytes, hold, sight)
-                    return _Part.of(batches, offset, began, aborted)
+                    return _UnfilteredRead.of(batches, offset, began, aborted)
                 compaction = self.maintenance.compactor.settings.get(replica.id)
                 work = partial(
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
                     term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
                 )  # fmt: skip
-                segment_read = await self._from_disk(
+                segment_read = await self._run_limited_disk_read(
                     partial(self.reader.read, work, generation, f"the records at offset {offset}")
                 )
-                return _Part(segment_read.batches, segment_read.next_offset, began, aborted)
+                return _UnfilteredRead(segment_read.batches, segment_read.next_offset, began, aborted)
             except DataLoss as loss:
                 if replica.generation != generation:
                     raise NotReady("this replica was replaced by a snapshot during the read") from None
@@ -382,18 +382,18 @@ class PartitionReader:
                 if is_last:
                     if self._replicas.group(replica.id) is replica:
                         self._replicas.on_damage_found(replica, loss.message)
-                    if self._replicas.damage.unlocated_in(replica) and len(replica.voters()) > 1:
+                    if self._replicas.damage.unlocated_damage_of(replica) and len(replica.voters()) > 1:
                         raise NotReady("the records are damaged here: another replica will serve them") from loss
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
 
-    async def _from_disk(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _run_limited_disk_read(self, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` when the connection has few enough others. The caller continues without waiting for a turn, so
         that it counts the result's memory at once."""
         if (flow := current_flow()) is None:
             return await read()
-        if (slots := self._disk_reads.get(flow)) is None:
-            slots = self._disk_reads[flow] = asyncio.Semaphore(DISK_READS_MAX)
+        if (slots := self._disk_read_semaphores.get(flow)) is None:
+            slots = self._disk_read_semaphores[flow] = asyncio.Semaphore(DISK_READS_MAX)
         await await_with_priority(slots.acquire())
         try:
             return await await_with_priority(read())
@@ -412,7 +412,7 @@ class PartitionReader:
 
     def remote_log(self) -> RemoteLog:
         """Raises NotReady if this node has no object store."""
-        return self.remote or no_remote_log()
+        return self.remote or raise_no_tiered_storage()
 
     async def _wait_until_visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
@@ -422,20 +422,20 @@ class PartitionReader:
         wait = asyncio.timeout(wait_ms / 1000)
         try:
             async with wait:
-                self._waits[wait] = replica.id
+                self._waiting_fetches[wait] = replica.id
                 if not await seen:
                     raise NotLeader("leadership of the partition was lost while waiting for records")
         except TimeoutError:
             return False
         finally:
-            del self._waits[wait]
-            self._replicas.barriers.unwatch(replica.id, number)
+            del self._waiting_fetches[wait]
+            self._replicas.barriers.unwatch_offset(replica.id, number)
         return True
 
-    def end_waits(self, group_ids: Collection[GroupId]) -> None:
+    def end_waiting_fetches(self, group_ids: Collection[GroupId]) -> None:
         """End the fetches that are waiting in these partitions. Call this when their topic has gained partitions, which
         readers learn from a response."""
-        for wait, group_id in self._waits.items() if group_ids else ():
+        for wait, group_id in self._waiting_fetches.items() if group_ids else ():
             if group_id in group_ids and not wait.expired():
                 wait.reschedule(asyncio.get_running_loop().time())
 
@@ -463,12 +463,12 @@ class PartitionReader:
         offset = group.tail.offset_at(wall_ms)
         if offset is None:
             # Entries that are not in the cache are on disk. Those in neither have not been appended.
-            work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
+            work = partial(first_offset_since, generation=group.generation, wall_ms=wall_ms)
             offset = await self.reader.read(work, group.generation, "the time index")
             offset = oldest if offset is None else offset
         start = group.machine.log_start_offset
         if group.manifest is not None and start < group.evicted_below and wall_ms <= group.row.anchor.wall_ms:
-            segment = group.manifest.first_since(wall_ms)
+            segment = group.manifest.first_segment_since(wall_ms)
             offset = start
             if segment is not None and segment.next_offset > start:
                 offset = await self.remote_log().offset_at(group_id, segment, wall_ms)
@@ -512,7 +512,7 @@ def _evicted_segments(replica: Replica, offset: Offset) -> list[RemoteSegment]:
         return []
     segments = [
         segment
-        for segment in islice(replica.manifest.after_offset(offset), 2)
+        for segment in islice(replica.manifest.segments_after_offset(offset), 2)
         if segment.first_index < replica.row.raft_start
     ]
     return segments if segments and segments[0].first_offset <= offset else []
@@ -524,17 +524,17 @@ _span_of = attrgetter("span")
 def _append_times(row: BatchRow) -> list[tuple[int, int]]:
     """Return the offset and the original append time of each record of a batch. Raises CorruptBatch."""
     header = types_pb2.BatchHeader.FromString(row.header)
-    records = [] if header.flags & FLAG_CONTROL else open_records(header, row.payload)
+    records = [] if header.flags & FLAG_CONTROL else decode_records_lazily(header, row.payload)
     times = (record.source_append_time_ms or row.wall_ms for record in records)
     return list(zip(record_offsets(header, records, row.base_offset), times, strict=True))
 
 
-def _end(replica: Replica, sight: Visibility) -> Offset:
+def _visible_end_offset(replica: Replica, sight: Visibility) -> Offset:
     return replica.machine.next_offset if sight is Visibility.ALL else replica.machine.last_stable_offset
 
 
 @frozen
-class _Part:
+class _UnfilteredRead:
     """The batches of one log read, with the aborted transactions known before the read, for filtering them."""
 
     batches: list[BatchRow]
@@ -547,7 +547,7 @@ class _Part:
     @classmethod
     def of(
         cls, batches: list[BatchRow], offset: Offset, began: Offset | None, aborted_history: AbortedHistory
-    ) -> _Part:
+    ) -> _UnfilteredRead:
         """Build the result of a read that started at `offset`."""
         return cls(batches, batches[-1].next_offset if batches else offset, began, aborted_history)
 
@@ -561,4 +561,4 @@ class _Part:
         """Return the batches without markers, gaps and aborted transactions."""
         if (self.began is None or self.next_offset <= self.began) and not any(map(_span_of, self.batches)):
             return self.batches
-        return list(filter(BatchFilter(self.aborted_transactions()).is_seen, self.batches))
+        return list(filter(BatchFilter(self.aborted_transactions()).is_stored_batch_visible, self.batches))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.feature_gates import PAGED_STATE
 from raftmq.core.partition import commands
@@ -39,19 +39,19 @@ class StateUpkeep:
         self.paged_from = PAGE_IDS
         """The number of ids or dead letters at which a partition begins to use pages. Simulations lower it."""
         self._replicas = replicas
-        self._budget = budget
+        self._memory_budget = budget
         self._clock = clock
         self._cluster_version = cluster_version
         self._sizes: dict[GroupId, int] = {}
         self._version_seen: int | None = None
-        self._waiting: dict[GroupId, None] = {}
+        self._waiting_partitions: dict[GroupId, None] = {}
         """The partitions that may need a command, in order of arrival."""
         self._in_flight: set[GroupId] = set()
 
     async def run(self) -> None:
         """Run every second until cancelled."""
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             self.run_once()
 
     def run_once(self) -> None:
@@ -59,36 +59,36 @@ class StateUpkeep:
         flusher = self._replicas.flusher
         changed = flusher.changed_states
         flusher.changed_states = set()
-        if self._version_seen != self._cluster_version() or self._budget.is_full:
+        if self._version_seen != self._cluster_version() or self._memory_budget.is_full:
             self._version_seen = self._cluster_version()
             changed.update(self._replicas.groups)
         for group_id in sorted(changed):
-            self._budget.state_bytes -= self._sizes.pop(group_id, 0)
+            self._memory_budget.state_bytes -= self._sizes.pop(group_id, 0)
             replica = self._replicas.group(group_id)
             if replica is not None and isinstance(replica.machine, PartitionMachine):
                 self._sizes[group_id] = size = replica.machine.memory_bytes
-                self._budget.state_bytes += size
+                self._memory_budget.state_bytes += size
                 if replica.leadership is not None:
-                    self._waiting[group_id] = None
+                    self._waiting_partitions[group_id] = None
         self._propose_next()
 
     def _propose_next(self) -> None:
-        for group_id in list(self._waiting):
+        for group_id in list(self._waiting_partitions):
             if len(self._in_flight) >= AT_ONCE:
                 return
-            del self._waiting[group_id]
+            del self._waiting_partitions[group_id]
             if group_id not in self._in_flight:
-                self._propose(group_id)
+                self._propose_page_command(group_id)
 
-    def _propose(self, group_id: GroupId) -> None:
+    def _propose_page_command(self, group_id: GroupId) -> None:
         replica = self._replicas.led_replicas.get(group_id)
         if replica is None or not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
             return
         stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         command: commands.PartitionCommand
         if self._cluster_version() >= PAGED_STATE and machine.needs_paging(self.paged_from):
-            command = commands.PageCommand()
-        elif self._budget.is_full and machine.has_expired_state(stamp.log_tick):
+            command = commands.PageStateCommand()
+        elif self._memory_budget.is_full and machine.has_expired_state(stamp.log_tick):
             command = commands.TickCommand()
         else:
             return
@@ -98,7 +98,7 @@ class StateUpkeep:
                 PAUSE_S, self._on_step_done, group_id, not isinstance(answer, RaftmqError)
             )
 
-        draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+        draft = Proposal(commands.required_entry_version(command), 0, commands.encode(command), stamp=stamp)
         try:
             replica.propose_command(draft, on_done)
         except RaftError:
@@ -110,5 +110,5 @@ class StateUpkeep:
     def _on_step_done(self, group_id: GroupId, is_applied: bool) -> None:
         self._in_flight.discard(group_id)
         if is_applied:
-            self._waiting[group_id] = None
+            self._waiting_partitions[group_id] = None
         self._propose_next()

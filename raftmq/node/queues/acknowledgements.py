@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raftmq.core.partition.queues.command_handlers import UNWORKED
 from raftmq.core.partition.queues.commands import QueueAnswer, Settled, SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.settings import AtEnd
+from raftmq.core.partition.queues.settings import RetriesExhaustedAction
 from raftmq.node.queues.request_types import Leases, SettleRequest
 
 
@@ -25,7 +25,7 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
     return statuses
 
 
-def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
+def restore_original_statuses(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
     """Make a retried acknowledge or reject request get the same answer as the original, by replacing DUPLICATE in
     `statuses` with the original status.
 
@@ -46,5 +46,5 @@ def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Sta
             parked = state.parked.get(token.offset)
             if parked is not None and parked.reason not in UNWORKED:
                 statuses[position] = Status.PARKED
-            elif state.settings.at_end is AtEnd.DROP and token.offset not in state.open:
+            elif state.settings.at_end is RetriesExhaustedAction.DROP and token.offset not in state.open:
                 statuses[position] = Status.DROPPED

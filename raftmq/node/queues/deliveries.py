@@ -12,7 +12,7 @@ from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.node.queues.pending_receives import ReceiveLease
 from raftmq.node.queues.record_cache import DecodedBatch, Records
 from raftmq.node.queues.request_types import Delivery, first_deliveries
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
 
 UNREADABLE = "UNREADABLE"
@@ -43,14 +43,16 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveL
     after = 0
     offloaded_below = group.partition.machine.manifest.next_offset
     late = list[int]()
-    until = quarter_of_lease(group, granted) if offloaded_below else 0.0
+    until = quarter_lease_deadline(group, granted) if offloaded_below else 0.0
     for offset in offsets:
         if batch is None or not base <= offset < after or (batch.is_compacted and batch.lacks(offset)):
-            if must_pause():
+            if is_budget_exhausted():
                 await pause()
             try:
                 at = Offset(offset)
-                batch = await (_read_by(records, at, until) if at < offloaded_below else records.batch_at(at))
+                batch = await (
+                    _read_before_deadline(records, at, until) if at < offloaded_below else records.batch_at(at)
+                )
             except OffsetOutOfRange:
                 batch = None
                 continue
@@ -58,7 +60,7 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveL
                 batch = None
                 until = 0.0
                 late.append(offset)
-                if group.state is None or group.state.is_ordered:
+                if group.state is None or group.state.is_key_ordered:
                     break
                 continue
             if batch is None:
@@ -90,12 +92,12 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveL
     return deliveries
 
 
-def quarter_of_lease(group: GroupLeader, granted: Granted) -> float:
+def quarter_lease_deadline(group: GroupLeader, granted: Granted) -> float:
     """Return the time of the event loop at which a quarter of what is left of the lease has passed."""
     return asyncio.get_running_loop().time() + (granted.deadline - group.partition.stamp().log_tick) / 4000
 
 
-async def _read_by(records: Records, offset: Offset, until: float) -> DecodedBatch | None:
+async def _read_before_deadline(records: Records, offset: Offset, until: float) -> DecodedBatch | None:
     """Raises TimeoutError if the record cannot be read by the loop time `until`."""
     try:
         async with asyncio.timeout_at(until):

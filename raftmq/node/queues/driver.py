@@ -25,7 +25,7 @@ import structlog
 from raftmq.common.ids import GroupId, Offset, QueueId, Tick
 from raftmq.config.models import MESSAGE_BYTES_MAX
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, QueueOp, Reserve
+from raftmq.core.partition.queues.commands import AckInTransaction, QueueAnswer, QueueCommand, QueueOp
 from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
@@ -42,22 +42,22 @@ from raftmq.errors import (
 )
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.io_interfaces import BatchRow, Clock
-from raftmq.node.partition.clock_checkpoints import tick_draft
+from raftmq.node.partition.clock_checkpoints import clock_checkpoint_proposal
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed, PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.queues.held_reader import HeldReader
-from raftmq.node.queues.outputs import ReadAges, ReadRecords, SubmittedOp, leadership_lost_error
+from raftmq.node.queues.outputs import AppendTimeQuery, ReadRecords, SubmittedOp, leadership_lost_error
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.record_cache import (
     READ_BYTES,
-    Ages,
+    AppendTimeResult,
     DecodedBatch,
     RecordCache,
     Records,
-    compacted_away,
-    without_messages,
+    as_empty_control_batch,
+    compacted_gap_batch,
 )
 from raftmq.node.queues.settings import SettingsContext
 from raftmq.node.replica.local_replicas import LocalReplicas, complete_future, propose_command
@@ -120,20 +120,20 @@ class QueueDriver:
         """The number of the leader's reads that are waiting for the object store."""
         self._replica = replica
         self._clock = clock
-        self._on_parked = on_parked
+        self._on_dead_lettered = on_parked
         self._on_closed = on_closed
         self._barriers = replicas.barriers
         self._loop = asyncio.get_running_loop()
         self._flow = partitions.scheduler.background
         """The flow that passes and reads are charged to: that of the latest client."""
-        self._is_due = False
-        self._is_advancing = False
-        self._watch: int | None = None
+        self._is_pass_scheduled = False
+        self._is_pass_running = False
+        self._offset_watch_id: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
         self._tasks = BackgroundTasks("queue-leader")
         replica.on_appended = self._on_appended
-        self._wait(None)
+        self._schedule_next_pass(None)
 
     def leads(self, replica: Replica) -> bool:
         """Return whether `replica` still has the term and the state machine for which this driver was made."""
@@ -169,7 +169,7 @@ class QueueDriver:
     def restore_gap(self) -> RestoreGap:
         return self.partitions.restore_gap
 
-    def cached_until(self, offset: Offset) -> Offset:
+    def cached_batch_end(self, offset: Offset) -> Offset:
         batch = self.records.cached_batch(offset)
         return Offset(0) if batch is None else batch.next_offset
 
@@ -195,7 +195,7 @@ class QueueDriver:
             yield row
 
     def on_dead_letters(self, queue: QueueId) -> None:
-        self._on_parked(self.id, queue)
+        self._on_dead_lettered(self.id, queue)
 
     def on_overflow(self, name: str, records: int) -> None:
         self.partitions.maintenance.overflows.note_dropped(self.id, Overflow.DROP_OLDEST, name, records)
@@ -268,20 +268,20 @@ class QueueDriver:
 
     def wake(self) -> None:
         """Schedule a pass for the next iteration of the event loop, so that the events of this one share an entry."""
-        if self._is_advancing or self.is_closed:
+        if self._is_pass_running or self.is_closed:
             return
         if (flow := current_flow()) is not None and flow is not self._flow:
             self._flow = flow
-            if self._is_due and flow.scheduler.is_busy:  # this client must not wait for another one's turn
+            if self._is_pass_scheduled and flow.scheduler.is_busy:  # this client must not wait for another one's turn
                 flow.defer(self._on_wake, WorkClass.RELEASING)
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_pass_scheduled:
+            self._is_pass_scheduled = True
             self._loop.call_soon(self._flow.call, self._on_wake, WorkClass.RELEASING)
 
     def _on_wake(self) -> None:
-        if not self._is_due:
+        if not self._is_pass_scheduled:
             return
-        self._is_due = False
+        self._is_pass_scheduled = False
         if not self._replica.is_leader or self._replica.node.term != self.term:
             self.close()
         elif self._run_pass():
@@ -289,22 +289,22 @@ class QueueDriver:
 
     def _on_appended(self) -> None:
         """This runs within the replica's round, which takes what is proposed here along."""
-        if self._replica.node.term == self.term and self.leader.on_appended():
-            self._is_due = False
+        if self._replica.node.term == self.term and self.leader.on_entries_appended():
+            self._is_pass_scheduled = False
             self._run_pass()
 
     def _run_pass(self) -> bool:
         """Advance the leader and carry out its output. Return whether anything was proposed."""
-        self._is_advancing = True
+        self._is_pass_running = True
         try:
             ready = self.leader.advance()
         finally:
-            self._is_advancing = False
+            self._is_pass_running = False
         for read in ready.reads:
             self.spawn(self._serve_read(read))
         for entry in ready.entries:
             self._propose(entry)
-        self._wait(ready.due_in_ms)
+        self._schedule_next_pass(ready.due_in_ms)
         return bool(ready.entries)
 
     def _propose(self, entry: list[SubmittedOp]) -> None:
@@ -313,22 +313,23 @@ class QueueDriver:
         entry = [
             proposal
             for proposal in entry
-            if not isinstance(proposal.op, Reserve) or self._may_join_transaction(proposal.op, proposal, stamp.log_tick)
+            if not isinstance(proposal.op, AckInTransaction)
+            or self._may_join_transaction(proposal.op, proposal, stamp.log_tick)
         ]
         if not entry:
             applied(entry, ())
             return
         ops = tuple([proposal.op for proposal in entry if proposal.op is not None])
         try:
-            index = propose_command(self._replica, _draft(ops, stamp, self.id), partial(applied, entry))
+            index = propose_command(self._replica, _build_proposal(ops, stamp, self.id), partial(applied, entry))
         except RaftmqError as error:
             applied(entry, error)
             return
         for op in ops:
-            if isinstance(op, Reserve):
-                self._partition_leader().note_reserve(op, index, stamp.log_tick)
+            if isinstance(op, AckInTransaction):
+                self._partition_leader().note_transactional_ack(op, index, stamp.log_tick)
 
-    def _may_join_transaction(self, op: Reserve, submitted: SubmittedOp, log_tick: int) -> bool:
+    def _may_join_transaction(self, op: AckInTransaction, submitted: SubmittedOp, log_tick: int) -> bool:
         """Return whether the transactional acknowledgement `op` may join its producer's transaction in this partition.
         If not, report the error to the operation's callback."""
         try:
@@ -344,12 +345,12 @@ class QueueDriver:
             raise leadership_lost_error()
         return leader
 
-    def _wait(self, due_in_ms: int | None) -> None:
+    def _schedule_next_pass(self, due_in_ms: int | None) -> None:
         """Arrange a pass for when records are committed, `due_in_ms` have passed, or the leadership ends. A timer that
         is too early is kept, since a needless pass costs less than moving the timer in each one.
         """
-        if self._watch is None:
-            self._watch = self._barriers.watch(self._replica, self.next_offset, self._on_records)
+        if self._offset_watch_id is None:
+            self._offset_watch_id = self._barriers.watch(self._replica, self.next_offset, self._on_records)
         if due_in_ms is not None and (at := self._loop.time() + max(1, due_in_ms) / 1000) < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
@@ -362,7 +363,7 @@ class QueueDriver:
         self.wake()
 
     def _on_records(self, is_leader: bool) -> None:
-        self._watch = None
+        self._offset_watch_id = None
         if is_leader:
             self.wake()
         else:
@@ -375,18 +376,18 @@ class QueueDriver:
         self._on_closed(self.id)
         if self._replica.on_appended == self._on_appended:
             self._replica.on_appended = None
-        self._is_due = False
+        self._is_pass_scheduled = False
         if self._timer is not None:
             self._timer.cancel()
         self._tasks.cancel()
-        if self._watch is not None:
-            self._barriers.unwatch(self.id, self._watch)
+        if self._offset_watch_id is not None:
+            self._barriers.unwatch_offset(self.id, self._offset_watch_id)
         self.records.clear()
         self.leader.close()
 
     # -- reads -------------------------------------------------------------------------------------------------------
 
-    async def _serve_read(self, read: ReadRecords | ReadAges) -> None:
+    async def _serve_read(self, read: ReadRecords | AppendTimeQuery) -> None:
         """To the leader, a failing object store looks like a slow one, so that its calls wait instead of failing."""
         is_remote = read.first < self.evicted_below
         until = self._loop.time() + REMOTE_RETRIES_S
@@ -397,7 +398,7 @@ class QueueDriver:
                     if isinstance(read, ReadRecords):
                         read.done(await self.records.batches(read.first, read.end, is_remote=is_remote))
                     else:
-                        read.done(await self._ages(read.first, read.until_ms))
+                        read.done(await self._read_record_ages(read.first, read.until_ms))
                     break
                 except NotReady:
                     if not is_remote or self._loop.time() >= until:
@@ -409,29 +410,31 @@ class QueueDriver:
             self.remote_reads -= is_remote
         self.wake()
 
-    async def _ages(self, first: Offset, until_ms: int) -> Ages:
+    async def _read_record_ages(self, first: Offset, until_ms: int) -> AppendTimeResult:
         (oldest,) = await self.records.batches(first, Offset(first + 1))
         if oldest.wall_ms > until_ms:
-            return Ages(oldest.wall_ms, Offset(0))
+            return AppendTimeResult(oldest.wall_ms, Offset(0))
         in_log = await self.partitions.offset_at(self.id, until_ms + 1)
-        return Ages(oldest.wall_ms, max(Offset(first + 1), await self.held.first_since(first, in_log, until_ms + 1)))
+        return AppendTimeResult(
+            oldest.wall_ms, max(Offset(first + 1), await self.held.first_offset_since(first, in_log, until_ms + 1))
+        )
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
         fetched = await self.partitions.fetch(self.id, offset, max_bytes, 1, 0, Visibility.DECIDED)
         rows = fetched.batches
         if fetched.aborted:
-            is_seen = BatchFilter(fetched.aborted).is_seen
-            rows = [batch if is_seen(batch) else without_messages(batch) for batch in rows]
+            is_seen = BatchFilter(fetched.aborted).is_stored_batch_visible
+            rows = [batch if is_seen(batch) else as_empty_control_batch(batch) for batch in rows]
         first, wall_ms = (rows[0].base_offset, rows[0].wall_ms) if rows else (fetched.next_offset, self.machine.wall_ms)
-        return [compacted_away(offset, first, wall_ms), *rows] if offset < first else rows
+        return [compacted_gap_batch(offset, first, wall_ms), *rows] if offset < first else rows
 
 
-def _draft(ops: tuple[QueueOp, ...], stamp: Stamp, partition: GroupId) -> Proposal:
+def _build_proposal(ops: tuple[QueueOp, ...], stamp: Stamp, partition: GroupId) -> Proposal:
     """Return the proposal of an entry with `ops`. Raises MessageTooLarge."""
     if not ops:
-        return tick_draft(stamp)
+        return clock_checkpoint_proposal(stamp)
     command = QueueCommand(ops)
-    draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+    draft = Proposal(commands.required_entry_version(command), 0, commands.encode(command), stamp=stamp)
     if draft.size > OP_BYTES_MAX:
         _log.warning("an entry would be too large for the other nodes", group=partition, bytes=draft.size)
         raise MessageTooLarge(f"the request needs a log entry of {draft.size} bytes, but the limit is {OP_BYTES_MAX}")

@@ -20,17 +20,17 @@ from math import inf
 
 from raftmq.common.ids import Offset, Tick
 from raftmq.common.settings_schema import NUMBER_MAX
-from raftmq.core.partition.queues.command_handlers import excess_offsets, sweep_limit, sweeps_only_known
+from raftmq.core.partition.queues.command_handlers import excess_offsets, sweep_limit, sweeps_only_enqueued
 from raftmq.core.partition.queues.commands import Cause, QueueAnswer, Sweep, Swept
 from raftmq.core.partition.queues.delivery_state import Now, QueueGroup
 from raftmq.core.partition.queues.settings import DUE_RULES
-from raftmq.core.partition.queues.state_machine import Due
+from raftmq.core.partition.queues.state_machine import NextDeadlines
 from raftmq.errors import NotReady, RaftmqError
 from raftmq.node.partition.leader.depth_limits import QueueGroupDepth
-from raftmq.node.queues.outputs import ReadAges
+from raftmq.node.queues.outputs import AppendTimeQuery
 from raftmq.node.queues.pending_receives import PendingReceive
-from raftmq.node.queues.read_ahead import STEP_AHEAD, Lookahead, has_room, idle_count
-from raftmq.node.queues.record_cache import ENQUEUE_MAX, Ages
+from raftmq.node.queues.read_ahead import STEP_AHEAD, Lookahead, may_read_ahead, unleased_count
+from raftmq.node.queues.record_cache import ENQUEUE_MAX, AppendTimeResult
 from raftmq.node.queues.views import GroupView
 from raftmq.settings import QueueSettings
 
@@ -49,7 +49,7 @@ ROUND_MAX_MS = 10_000
 
 
 @dataclass(slots=True)
-class _Round:
+class _SweepRound:
     """The removal of everything that was expired or in excess at one moment. It takes one step at a time, which is a
     read or a log entry. Expiry comes first, so that it frees space under the limit.
     """
@@ -63,7 +63,7 @@ class _Round:
     """The callers that wait to count the group's messages."""
     is_waiting: bool = False
     """Whether a step has no result yet."""
-    ages: tuple[QueueGroup, Ages, int] | None = None
+    ages: tuple[QueueGroup, AppendTimeResult, int] | None = None
     """While records are being expired: the state and the time limit for which their ages were read, and the result."""
     has_read_ages: bool = False
 
@@ -75,46 +75,48 @@ class Sweeper:
         self._group = group
         self._partition = group.partition
         self._lookahead = lookahead
-        self._round: _Round | None = None
-        self._counters: list[Callable[[], None]] = []
+        self._round: _SweepRound | None = None
+        self._catch_up_callbacks: list[Callable[[], None]] = []
         """The callers that wait for the next round."""
-        self._rests_until = 0
+        self._paused_until = 0
         self._has_failed = False
         self._is_closed = False
-        self._watched: tuple[QueueSettings | None, bool] = None, False
-        """The latest argument and result of ``_is_watched``."""
-        self._aged: QueueGroup | None = None
+        self._cached_timer_precision: tuple[QueueSettings | None, bool] = None, False
+        """The latest argument and result of ``_needs_precise_timers``."""
+        self._age_tracked_state: QueueGroup | None = None
         """The state that the next two fields refer to. A seek replaces the state."""
         self._oldest_ms = 0
         """A lower bound on the append time of the records that can still expire by age."""
-        self._swept = (0, 0)
+        self._expiry_watermark = (0, 0)
         """A wall-clock time and an offset. All records before that offset that were appended by then have been
         expired."""
 
     # -- for calls ---------------------------------------------------------------------------------------------------
 
-    def urgent_below(self, state: QueueGroup) -> int:
+    def must_read_until(self, state: QueueGroup) -> int:
         """Return the offset up to which the queue group must read records from the log before it delivers any message.
 
         This is needed if one of them has a priority or the group may be over its backlog limit. Return 0 if there is no
         need, or if the delivery state is full.
         """
         partition = self._partition
-        is_over = self._limits_values or self._backlog_to_keep(state) is not None
+        is_over = self._has_value_size_limit or self._backlog_to_keep(state) is not None
         below = partition.next_offset if is_over else min(partition.machine.prioritized_below, partition.next_offset)
-        return below if state.frontier < below and has_room(state) else 0
+        return below if state.frontier < below and may_read_ahead(state) else 0
 
     def must_sweep_first(self, state: QueueGroup, call: PendingReceive) -> bool:
         """Return whether expired or excess records must be removed before messages are leased to `call`, and start the
         removal if so."""
-        is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon) or self._has_aged(state, call.wall_ms)
+        is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon) or self._has_expired_scheduled(
+            state, call.wall_ms
+        )
         if not is_too_old and self._fits_one_sweep(state):
             return False
-        if self._round is None and not (self._has_failed and self._partition.tick() < self._rests_until):
-            self._begin(0)
+        if self._round is None and not (self._has_failed and self._partition.tick() < self._paused_until):
+            self._begin_round(0)
         return True
 
-    def before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
+    def drop_excess_before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
         """Submit the removal of the records that exceeded the queue group's backlog limit when the receive request
         `call` arrived. Call this before delivering messages to it.
         """
@@ -126,64 +128,64 @@ class Sweeper:
         if self._is_closed:
             done()
             return
-        self._counters.append(done)
+        self._catch_up_callbacks.append(done)
         if self._round is None:
-            self._begin(0)
+            self._begin_round(0)
 
     # -- rounds ------------------------------------------------------------------------------------------------------
 
     def resume(self) -> None:
         """Take the next step of the round, if the last one has its result. Call this before the calls are served."""
         if self._round is not None and not self._round.is_waiting:
-            self._step(self._round)
+            self._run_round_step(self._round)
 
     def start_round_if_due(self, state: QueueGroup) -> None:
         """Begin a round if one is due. Call this after the calls are served."""
         if self.due_in_ms(state) == 0:
-            self._begin(GRACE_MS)
+            self._begin_round(GRACE_MS)
 
     def due_in_ms(self, state: QueueGroup) -> float:
         """Return the time until the next round is due."""
         partition = self._partition
         settings = self._group.record.settings
-        if self._watched[0] is not settings:
-            self._watched = settings, _is_watched(settings)
-        is_watched = self._watched[1]
+        if self._cached_timer_precision[0] is not settings:
+            self._cached_timer_precision = settings, _needs_precise_timers(settings)
+        is_watched = self._cached_timer_precision[1]
         if self._round is not None or not (is_watched or state.frontier < partition.machine.prioritized_below):
             return inf
         wait, (tick, wall_ms), ttl_ms = inf, partition.stamp(), settings.message_ttl_ms
         if self._overflow_op(state, state.frontier) is not None or (
-            not self._lookahead.is_busy and state.frontier < self._wanted_below(state)
+            not self._lookahead.is_busy and state.frontier < self._read_ahead_target(state)
         ):
             wait = 0
         elif is_watched:
-            moments = ((state.next_tick(), tick), (state.next_wall(), wall_ms))
+            moments = ((state.next_timer_tick(), tick), (state.next_timer_wall_ms(), wall_ms))
             wait = min((at - now for at, now in moments if at is not None), default=inf)
             if ttl_ms and _first_expirable(state) < partition.next_offset:
-                wait = min(wait, self._oldest(state) + ttl_ms + GRACE_MS - wall_ms)
+                wait = min(wait, self._oldest_expirable_ms(state) + ttl_ms + GRACE_MS - wall_ms)
             if ttl_ms and (due_ms := state.aging.next_time()) is not None:
                 wait = min(wait, self._aging_since(due_ms) + ttl_ms + GRACE_MS - wall_ms)
-        return max(0, wait, self._rests_until - partition.tick())
+        return max(0, wait, self._paused_until - partition.tick())
 
     def close(self) -> None:
         """Release the callers of ``catch_up``, because no pass will follow."""
-        counters = self._counters + ([] if self._round is None else self._round.counters)
-        self._counters = []
+        counters = self._catch_up_callbacks + ([] if self._round is None else self._round.counters)
+        self._catch_up_callbacks = []
         self._round = None
         self._is_closed = True
         for done in counters:
             done()
 
-    def _begin(self, grace_ms: int) -> None:
+    def _begin_round(self, grace_ms: int) -> None:
         assert self._round is None
         partition = self._partition
         now = Now(*self._partition.stamp())
-        counters = self._counters
-        self._counters = []
-        self._round = _Round(partition.next_offset, now, now.wall_ms - grace_ms, partition.tick(), counters)
-        self._step(self._round)
+        counters = self._catch_up_callbacks
+        self._catch_up_callbacks = []
+        self._round = _SweepRound(partition.next_offset, now, now.wall_ms - grace_ms, partition.tick(), counters)
+        self._run_round_step(self._round)
 
-    def _step(self, round_: _Round) -> None:
+    def _run_round_step(self, round_: _SweepRound) -> None:
         assert not round_.is_waiting
         state = self._group.state
         submit = self._group.outputs.submit
@@ -191,51 +193,51 @@ class Sweeper:
         stepped = partial(self._on_step_done, round_)
         round_.is_waiting = True
         if state is None or self._partition.tick() >= round_.began + ROUND_MAX_MS:
-            self._end(round_, None)
+            self._end_round(round_, None)
         elif self._expire(round_, state):
             pass
         elif (op := self._overflow_op(state, min(end, state.frontier))) is not None:
             submit(op, partial(self._on_overflow_step_done, round_))
-        elif self._has_aged(state, round_.expires_at_ms):
+        elif self._has_expired_scheduled(state, round_.expires_at_ms):
             submit(self._expiry_op(state, state.expired_below, round_.expires_at_ms), stepped)
-        elif state.frontier < (below := min(end, self._wanted_below(state, is_counted=bool(round_.counters)))):
+        elif state.frontier < (below := min(end, self._read_ahead_target(state, is_counted=bool(round_.counters)))):
             self._lookahead.step(state, min(below, state.frontier + STEP_AHEAD), stepped)
-        elif Due(state.next_tick(), state.next_wall()).is_over(round_.now):
+        elif NextDeadlines(state.next_timer_tick(), state.next_timer_wall_ms()).is_over(round_.now):
             submit(None, stepped)
         else:
-            self._end(round_, None)
+            self._end_round(round_, None)
 
-    def _on_step_done(self, round_: _Round, result: object) -> None:
+    def _on_step_done(self, round_: _SweepRound, result: object) -> None:
         assert round_.is_waiting
         round_.is_waiting = False
         if isinstance(result, RaftmqError) and round_ is self._round:
-            self._end(round_, result)
+            self._end_round(round_, result)
 
-    def _end(self, round_: _Round, error: RaftmqError | None) -> None:
+    def _end_round(self, round_: _SweepRound, error: RaftmqError | None) -> None:
         assert round_ is self._round
         self._round, self._has_failed = None, error is not None
         if error is not None:
-            self._rests_until = self._partition.tick() + FAILED_REST_MS
+            self._paused_until = self._partition.tick() + FAILED_REST_MS
             self._group.fail_if_refused(error)
         elif not round_.counters:
-            self._rests_until = round_.began + REST_MS
+            self._paused_until = round_.began + REST_MS
         for done in round_.counters:
             done()
-        if self._counters:
-            self._begin(0)
+        if self._catch_up_callbacks:
+            self._begin_round(0)
 
-    def _wanted_below(self, state: QueueGroup, *, is_counted: bool = False) -> int:
+    def _read_ahead_target(self, state: QueueGroup, *, is_counted: bool = False) -> int:
         """Return the offset up to which the group must enqueue records even if no receive call is waiting."""
-        if (is_counted and idle_count(state) < COUNTED_MAX) or (
-            _reads_ahead(self._group.record.settings) and has_room(state)
+        if (is_counted and unleased_count(state) < COUNTED_MAX) or (
+            _reads_ahead(self._group.record.settings) and may_read_ahead(state)
         ):
             return self._partition.next_offset
-        return self.urgent_below(state)
+        return self.must_read_until(state)
 
     # -- overflow ----------------------------------------------------------------------------------------------------
 
     @property
-    def _limits_values(self) -> bool:
+    def _has_value_size_limit(self) -> bool:
         """Whether the queue group drops records as soon as the total size of their values exceeds a limit. A record's
         size is known only once the queue group has read it from the log.
         """
@@ -248,17 +250,17 @@ class Sweeper:
             return True
         most = sweep_limit(state, Cause.OVERFLOWED) - self._lookahead.arriving
         message_count = state.ready + len(state.waiting)
-        if self._limits_values and message_count > most:
-            op = self._values_op(state, state.frontier)
+        if self._has_value_size_limit and message_count > most:
+            op = self._value_size_overflow_op(state, state.frontier)
             return most >= 0 and len(excess_offsets(state, op.below, op.keep, op.keep_bytes, most + 1)) <= most
         kept = self._backlog_to_keep(state)
         return kept is None or message_count - kept <= most
 
-    def _values_op(self, state: QueueGroup, horizon: int) -> Sweep:
+    def _value_size_overflow_op(self, state: QueueGroup, horizon: int) -> Sweep:
         """Return the queue operation that drops records to keep the total size of the queue group's message values
         within its limit. Records that the queue group has no room to track yet are assumed to be of average size.
         """
-        settings, (arriving, unseen) = self._group.record.settings, self._beyond_frontier(state, horizon)
+        settings, (arriving, unseen) = self._group.record.settings, self._count_around_frontier(state, horizon)
         message_count = state.ready + len(state.waiting) + arriving
         keep = max(0, settings.max_depth_records - unseen) if settings.max_depth_records else NUMBER_MAX
         keep_bytes = (
@@ -274,7 +276,7 @@ class Sweeper:
         """
         record = self._group.record
         partition = self._partition
-        if not record.settings.drops_exactly or self._limits_values:
+        if not record.settings.drops_exactly or self._has_value_size_limit:
             return None
         room = QueueGroupDepth(self._group.queue, record.name, record.settings.depth, state, counts_leased=False)
         return room.count_within_limits(partition.extents, partition.next_offset)
@@ -285,9 +287,9 @@ class Sweeper:
         """
         if not self._group.record.settings.drops_exactly:  # a fast path for most groups
             return None
-        arriving, unseen = self._beyond_frontier(state, horizon)
-        if self._limits_values:
-            op = self._values_op(state, horizon)
+        arriving, unseen = self._count_around_frontier(state, horizon)
+        if self._has_value_size_limit:
+            op = self._value_size_overflow_op(state, horizon)
             return op if arriving or excess_offsets(state, horizon, op.keep, op.keep_bytes, 1) else None
         kept = self._backlog_to_keep(state)
         if kept is None:
@@ -298,17 +300,17 @@ class Sweeper:
             return None
         return Sweep(self._group.queue, Cause.OVERFLOWED, Offset(horizon), kept)
 
-    def _beyond_frontier(self, state: QueueGroup, horizon: int) -> tuple[int, int]:
+    def _count_around_frontier(self, state: QueueGroup, horizon: int) -> tuple[int, int]:
         """Return the number of records before `horizon` that are enqueued by the time a sweep submitted now is applied,
         and the number of later ones that take part of the limit. Those count only if the group has no room to enqueue
         them, because some may not be messages.
         """
         partition = self._partition
         covered = max(state.frontier, min(horizon, self._lookahead.tracked_below(state)))
-        unseen = 0 if has_room(state) else partition.extents.hidden.visible(covered, partition.next_offset)
+        unseen = 0 if may_read_ahead(state) else partition.extents.hidden.visible(covered, partition.next_offset)
         return covered - state.frontier, max(0, unseen)
 
-    def _on_overflow_step_done(self, round_: _Round, answer: QueueAnswer | RaftmqError) -> None:
+    def _on_overflow_step_done(self, round_: _SweepRound, answer: QueueAnswer | RaftmqError) -> None:
         self._note_overflow(answer)
         self._on_step_done(round_, answer)
 
@@ -318,11 +320,11 @@ class Sweeper:
 
     # -- expiry ------------------------------------------------------------------------------------------------------
 
-    def _oldest(self, state: QueueGroup) -> int:
-        if state is not self._aged:
-            self._aged = state
+    def _oldest_expirable_ms(self, state: QueueGroup) -> int:
+        if state is not self._age_tracked_state:
+            self._age_tracked_state = state
             self._oldest_ms = 0
-            self._swept = (0, 0)
+            self._expiry_watermark = (0, 0)
         return self._aging_since(self._oldest_ms)
 
     def _aging_since(self, wall_ms: int) -> int:
@@ -331,11 +333,13 @@ class Sweeper:
     def _may_be_too_old(self, state: QueueGroup, wall_ms: int, end: int) -> bool:
         """Whether a record before `end` may have exceeded the maximum age at `wall_ms` without having been removed."""
         ttl_ms = self._group.record.settings.message_ttl_ms
-        if not ttl_ms or wall_ms < self._oldest(state) + ttl_ms:
+        if not ttl_ms or wall_ms < self._oldest_expirable_ms(state) + ttl_ms:
             return False
-        return (wall_ms - ttl_ms > self._swept[0] or end > self._swept[1]) and _first_expirable(state) < end
+        return (wall_ms - ttl_ms > self._expiry_watermark[0] or end > self._expiry_watermark[1]) and _first_expirable(
+            state
+        ) < end
 
-    def _has_aged(self, state: QueueGroup, wall_ms: int) -> bool:
+    def _has_expired_scheduled(self, state: QueueGroup, wall_ms: int) -> bool:
         """Return whether a scheduled record exceeded the maximum age at `wall_ms` and has not been removed."""
         ttl_ms = self._group.record.settings.message_ttl_ms
         due_ms = state.aging.next_time()
@@ -349,14 +353,14 @@ class Sweeper:
         due_by_ms = max(0, wall_ms - ttl_ms) if ttl_ms and state.settings.rules >= DUE_RULES else 0
         return Sweep(self._group.queue, Cause.EXPIRED, Offset(below), due_by_ms=due_by_ms)
 
-    def _expire(self, round_: _Round, state: QueueGroup) -> bool:
+    def _expire(self, round_: _SweepRound, state: QueueGroup) -> bool:
         """Take the round's next step towards expiring the records that are too old. Return False if none is left."""
         outputs = self._group.outputs
         wall_ms = round_.expires_at_ms
         if not round_.has_read_ages and self._may_be_too_old(state, wall_ms, round_.end):
             first = Offset(_first_expirable(state))
             until_ms = wall_ms - self._group.record.settings.message_ttl_ms
-            outputs.read(ReadAges(first, until_ms, partial(self._on_ages_read, round_, state, first, until_ms)))
+            outputs.read(AppendTimeQuery(first, until_ms, partial(self._on_ages_read, round_, state, first, until_ms)))
             return True
         round_.has_read_ages = True
         if round_.ages is None:
@@ -365,23 +369,23 @@ class Sweeper:
         below = min(round_.end, ages.old_below)
         stepped = partial(self._on_step_done, round_)
         if aged is state and state.expired_below < below:
-            if sweeps_only_known(state, Cause.EXPIRED) and state.expired_below >= state.frontier:
+            if sweeps_only_enqueued(state, Cause.EXPIRED) and state.expired_below >= state.frontier:
                 step = STEP_AHEAD if state.settings.parks_expired else ENQUEUE_MAX
                 self._lookahead.step(state, min(below, state.frontier + step), stepped)
             else:
                 outputs.submit(self._expiry_op(state, below, wall_ms), stepped)
             return True
         round_.ages = None
-        if aged is self._aged:
+        if aged is self._age_tracked_state:
             self._oldest_ms = max(self._oldest_ms, ages.oldest_ms)
-            self._swept = max(self._swept, (until_ms, round_.end))
+            self._expiry_watermark = max(self._expiry_watermark, (until_ms, round_.end))
         return False
 
     def _on_ages_read(
-        self, round_: _Round, state: QueueGroup, first: Offset, until_ms: int, ages: Ages | RaftmqError
+        self, round_: _SweepRound, state: QueueGroup, first: Offset, until_ms: int, ages: AppendTimeResult | RaftmqError
     ) -> None:
         error = None
-        if isinstance(ages, Ages):
+        if isinstance(ages, AppendTimeResult):
             round_.ages = (state, ages, until_ms)
             round_.has_read_ages = True
         elif _first_expirable(state) == first:  # otherwise the record was trimmed, and the next step reads again
@@ -396,7 +400,7 @@ def _reads_ahead(settings: QueueSettings) -> bool:
     return settings.at_expiry == "park" or bool(settings.delay_ms or settings.max_value_bytes)
 
 
-def _is_watched(settings: QueueSettings) -> bool:
+def _needs_precise_timers(settings: QueueSettings) -> bool:
     """Return whether a client may observe the effect of a group's timers without a receive call, so that they must be
     precise. Otherwise they are handled within a second.
     """

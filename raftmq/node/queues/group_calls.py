@@ -14,17 +14,17 @@ from functools import partial
 from raftmq.common.ids import LeaseId, Offset, Tick
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import (
-    Cancel,
+    AckInTransaction,
+    CancelScheduled,
     Cause,
+    ChangeLeaseDeadline,
     Extend,
-    Extended,
+    LeaseDeadlineChanged,
+    LeaseExtended,
     QueueAnswer,
     QueueOp,
     Rejected,
     RejectReason,
-    Reserve,
-    Retime,
-    Retimed,
     Status,
     Sweep,
     Swept,
@@ -46,8 +46,8 @@ from raftmq.errors import (
 )
 from raftmq.node.partition.leader.append import Ack
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed
-from raftmq.node.queues.acknowledgements import repeat_answers, statuses_of
-from raftmq.node.queues.deliveries import quarter_of_lease, read_deliveries
+from raftmq.node.queues.acknowledgements import restore_original_statuses, statuses_of
+from raftmq.node.queues.deliveries import quarter_lease_deadline, read_deliveries
 from raftmq.node.queues.driver import QueueDriver
 from raftmq.node.queues.outputs import leadership_lost_error
 from raftmq.node.queues.pending_receives import PendingReceive, ReceiveLease
@@ -58,9 +58,9 @@ from raftmq.node.queues.request_types import (
     PublishRequest,
     ReceiveRequest,
     ReceiveResult,
-    ReserveRequest,
     SettleRequest,
-    by_lease,
+    TransactionalAckRequest,
+    group_tokens_by_lease,
 )
 from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, Purpose, Reservation
@@ -133,8 +133,8 @@ class GroupCalls:
                 acked += await self.settle(acks, call)
                 if self.driver.remote_reads:
                     leader.end_empty(call)  # a worker that waits for its acks' results lets its other leases run out
-            leased = _lease_of(await answer)
-            deliveries = await self._deliveries(leased, call)
+            leased = _lease_or_raise(await answer)
+            deliveries = await self._read_lease_deliveries(leased, call)
         except BaseException as error:
             if call.respond is respond:  # otherwise a retry has taken over the call
                 leader.abandon(call, has_failed=not isinstance(error, asyncio.CancelledError))
@@ -151,7 +151,7 @@ class GroupCalls:
             leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked or None, is_suspect
         )
 
-    async def _deliveries(self, leased: ReceiveLease, call: PendingReceive) -> list[Delivery]:
+    async def _read_lease_deliveries(self, leased: ReceiveLease, call: PendingReceive) -> list[Delivery]:
         """Read a lease's records once there is memory for the response. If that takes a quarter of the lease, release
         them as undelivered."""
         records = self.driver.records
@@ -161,7 +161,7 @@ class GroupCalls:
         with Reservation(self.driver.partitions.budget, Purpose.RESPONSES) as memory:
             if not memory.try_resize(size):
                 try:
-                    async with asyncio.timeout_at(quarter_of_lease(self.leader, leased.granted)):
+                    async with asyncio.timeout_at(quarter_lease_deadline(self.leader, leased.granted)):
                         await memory.acquire(size)
                 except TimeoutError:
                     self.leader.abandon(call)
@@ -174,17 +174,17 @@ class GroupCalls:
         """Acknowledge, reject or release leased messages, and return the status of each. `beside` is the receive call
         that brought the request, if any.
         """
-        leases = self.leader.scope.without_foreign(by_lease(request.tokens), self.state)
-        if request.undelivered and not self.driver.settings_context().has_sweeps:
+        leases = self.leader.scope.invalidate_foreign_leases(group_tokens_by_lease(request.tokens), self.state)
+        if request.undelivered and not self.driver.settings_context().has_bulk_removal:
             request = replace(request, undelivered=False)
         ops = request.ops(self.queue, leases)
         by = 0 if beside is None else self.leader.linger_until(beside, ops)
         statuses = statuses_of(len(request.tokens), leases, await self.driver.execute(ops, request.timeout_ms, by=by))
         if Status.DUPLICATE in statuses and self.state is not None:
-            repeat_answers(self.state, request, statuses)
+            restore_original_statuses(self.state, request, statuses)
         return statuses
 
-    async def reserve(self, request: ReserveRequest) -> list[Status]:
+    async def reserve(self, request: TransactionalAckRequest) -> list[Status]:
         """Reserve messages so that they are acknowledged when a transaction commits. Return the status of each: OK or
         DUPLICATE if it is now reserved.
 
@@ -199,9 +199,9 @@ class GroupCalls:
                 "commit or abort it first",
                 field="tokens",
             )
-        leases = by_lease(request.tokens)
+        leases = group_tokens_by_lease(request.tokens)
         ops = [
-            Reserve(
+            AckInTransaction(
                 self.queue, LeaseId(lease), secret, [request.tokens[position].offset for position in positions],
                 producer_id, request.producer_epoch,
             )
@@ -218,20 +218,24 @@ class GroupCalls:
     async def extend(self, request: ExtendRequest) -> tuple[list[Status], int | None]:
         """Extend leases. Return the status of each message, and the milliseconds left on the shortest extended lease,
         or None if none was extended."""
-        leases = by_lease(request.tokens)
+        leases = group_tokens_by_lease(request.tokens)
         tokens = request.tokens
         ops = [
-            Retime(self.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
+            ChangeLeaseDeadline(
+                self.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms
+            )
             if request.alone
-            else Extend(self.queue, LeaseId(lease), secret, self.leader.with_grace(secret, request.lease_ms))
+            else Extend(self.queue, LeaseId(lease), secret, self.leader.lease_ms_with_grace(secret, request.lease_ms))
             for (lease, secret), positions in leases.items()
         ]
         answers = await self.driver.execute(ops, request.timeout_ms)
         statuses = [Status.LEASE_EXPIRED] * len(request.tokens)
         deadlines: list[int] = []
         for answer, positions in zip(answers, leases.values(), strict=True):
-            if isinstance(answer, Extended | Retimed):
-                lease_statuses = answer.statuses if isinstance(answer, Retimed) else [Status.OK] * len(positions)
+            if isinstance(answer, LeaseExtended | LeaseDeadlineChanged):
+                lease_statuses = (
+                    answer.statuses if isinstance(answer, LeaseDeadlineChanged) else [Status.OK] * len(positions)
+                )
                 deadlines += [answer.deadline] if Status.OK in lease_statuses else []
                 for position, status in zip(positions, lease_statuses, strict=True):
                     statuses[position] = status
@@ -250,7 +254,7 @@ class GroupCalls:
         acks = request.acks
         keys = request.acks.processed_keys
         deadline = Tick(driver.tick() + acks.timeout_ms)
-        append = replace(request.append, settled=acks.ops(self.queue, by_lease(acks.tokens)))
+        append = replace(request.append, settled=acks.ops(self.queue, group_tokens_by_lease(acks.tokens)))
         try:
             return await driver.partitions.append(
                 driver.id, append, acks.timeout_ms, lambda propose: driver.append_when_idle(propose, deadline)
@@ -350,7 +354,7 @@ class GroupCalls:
         log_tick, wall_ms = self.driver.stamp()
         return depth._replace(breaker_until_ms=wall_ms + until - log_tick, is_trying=until <= log_tick)
 
-    async def settled_depth(self, timeout_ms: int) -> GroupDepth:
+    async def up_to_date_depth(self, timeout_ms: int) -> GroupDepth:
         """Return ``depth`` after all earlier acknowledgements and all timers that are due have been applied."""
         await self.driver.replicas.barrier(self.driver.id, timeout_ms)
         await self.catch_up()
@@ -388,7 +392,7 @@ class GroupCalls:
         if offset >= driver.next_offset:
             raise NotReady(f"a transaction that began before offset {offset} is still open", field="offset")
         await self.enqueue_through(offset, timeout_ms)
-        (answer,) = await driver.execute([Cancel(self.queue, offset)], timeout_ms)
+        (answer,) = await driver.execute([CancelScheduled(self.queue, offset)], timeout_ms)
         if not isinstance(answer, Rejected):
             return True
         state = self.state
@@ -409,7 +413,7 @@ def _time_out(answer: asyncio.Future[ReceiveLease | RaftmqError]) -> None:
     _respond(answer, DeadlineExceeded(late, outcome=Outcome.NOT_APPLIED))
 
 
-def _lease_of(outcome: ReceiveLease | RaftmqError) -> ReceiveLease:
+def _lease_or_raise(outcome: ReceiveLease | RaftmqError) -> ReceiveLease:
     if isinstance(outcome, LeadershipLost):
         raise NotLeader(outcome.message)  # if a lease was granted, no client has its secret
     if isinstance(outcome, RaftmqError):

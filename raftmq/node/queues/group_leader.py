@@ -55,9 +55,9 @@ from raftmq.node.queues.pending_receives import (
 from raftmq.node.queues.preloader import Preloader
 from raftmq.node.queues.read_ahead import Lookahead
 from raftmq.node.queues.request_types import ReceiveRequest
-from raftmq.node.queues.settings import acks_are_awaited, settings_of, settings_version
+from raftmq.node.queues.settings import may_acks_unblock_delivery, settings_of, settings_version
 from raftmq.node.queues.single_active_worker import WorkerLine
-from raftmq.node.queues.suspects import Suspects
+from raftmq.node.queues.suspects import PoisonSuspects
 from raftmq.node.queues.views import PartitionView
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS
 from raftmq.settings import LEASE_MS_MAX
@@ -88,29 +88,29 @@ class GroupLeader:
         """The newest fencing token of a mirror (``state_import``)."""
         self._states = partition.machine.queues.groups
         self._retries = retries
-        self._inherited = InheritedLeases(self.state)
-        self._pending = PendingReceives()
-        self._granted: dict[PendingReceive, None] = {}
+        self._inherited_leases = InheritedLeases(self.state)
+        self._pending_receives = PendingReceives()
+        self._calls_being_granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
-        self._granting = 0
+        self._records_being_granted = 0
         """Number of records that the grants in flight may take."""
         self.lookahead = Lookahead(self)
         self.sweeper = Sweeper(self, self.lookahead)
         self.lapsed_leases = LapsedLeases(self, self.scope)
         self.orphaned_leases = OrphanedLeases(self)
-        self.suspects = Suspects(self)
+        self.suspects = PoisonSuspects(self)
         self.watchers: dict[Callable[[], None], None] = {}
         """Callbacks that run once, as soon as the group is not idle. They are cheaper than waiting receive calls."""
         self._preloader = Preloader(self)
-        self._line: WorkerLine | None = None
-        self._is_held = False
+        self._worker_line: WorkerLine | None = None
+        self._is_first_call_blocked = False
         """Whether the first call that could be served is waiting for an enqueue, a sweep or the object store."""
         self._last_dead_letter_notice = (0, 0)
         """How many records had been parked, and the version of the settings, when dead letters were last reported."""
         self._is_configuring = False
-        self._breaker: tuple[int, int] | None = None
+        self._last_logged_breaker: tuple[int, int] | None = None
         """The circuit breaker's deadline and open count at the last call of ``log_breaker``."""
-        self._rejection: RaftmqError | None = None
+        self._rejection_error: RaftmqError | None = None
         """The error with which waiting calls fail, while the group is paused and once it is closed."""
 
     @property
@@ -120,7 +120,7 @@ class GroupLeader:
 
     @property
     def has_calls(self) -> bool:
-        return bool(self._pending)
+        return bool(self._pending_receives)
 
     @property
     def ready(self) -> int:
@@ -135,7 +135,7 @@ class GroupLeader:
     def is_idle(self) -> bool:
         """Whether a receive call would certainly have to wait."""
         state = self.state
-        return state is not None and self._rejection is None and self._is_drained(state)
+        return state is not None and self._rejection_error is None and self._is_drained(state)
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -143,12 +143,12 @@ class GroupLeader:
         """Apply the queue group settings in `record`, if they are newer."""
         if record.version > self.record.version:
             if record.settings.delay_ms != self.record.settings.delay_ms:
-                self.lookahead.keep_delay()
+                self.lookahead.remember_delivery_delay()
             self.record = record
-            self._rejection = None
+            self._rejection_error = None
             if record.settings.paused:
-                self._rejection = self._paused_error()
-                self.fail_pending(self._rejection)
+                self._rejection_error = self._paused_error()
+                self.fail_pending(self._rejection_error)
             self.outputs.wake()
 
     def _paused_error(self) -> QueuePaused:
@@ -170,16 +170,18 @@ class GroupLeader:
         call = None
         if request.attempt_id:
             call = self._retries.take(self.queue, request.attempt_id, now)
-            if call is None and (leased := self._inherited.take(request.attempt_id, self.state, log_tick)):
+            if call is None and (leased := self._inherited_leases.take(request.attempt_id, self.state, log_tick)):
                 call = self._rebuild_call(request, respond, leased)
         left = (
-            call.outcome.still_open(self.state, log_tick) if call and isinstance(call.outcome, ReceiveLease) else None
+            call.outcome.unsettled_part(self.state, log_tick)
+            if call and isinstance(call.outcome, ReceiveLease)
+            else None
         )
         if call is None or (request.reuses_id and left is not None and not left.granted.offsets):
             if self.record.settings.paused:
                 raise self._paused_error()
             call = PendingReceive(request, respond, self.partition.next_offset, wall_ms, now, now)
-            self._pending.add(call)
+            self._pending_receives.add(call)
             self.outputs.wake()
         else:
             previous = call.respond
@@ -197,22 +199,22 @@ class GroupLeader:
         """Return the call to which an earlier leader granted `leased`, as if it had ended here."""
         now = self.partition.tick()
         log_tick, wall_ms = self.partition.stamp()
-        elapsed_ms = self.with_grace(leased.secret, request.lease_ms) - (leased.granted.deadline - log_tick)
+        elapsed_ms = self.lease_ms_with_grace(leased.secret, request.lease_ms) - (leased.granted.deadline - log_tick)
         proposed = Tick(now - max(0, elapsed_ms))
         return PendingReceive(request, respond, self.partition.next_offset, wall_ms, now, proposed, outcome=leased)
 
     def end_wait(self, call: PendingReceive) -> None:
         """Stop a call from waiting. It returns no messages unless a grant for it is in flight or about to be."""
-        self._pending.mark_due(call)
+        self._pending_receives.mark_due(call)
         self.outputs.wake()
 
     def end_empty(self, call: PendingReceive) -> None:
         """End a call without messages, unless a grant for it is in flight or was applied."""
-        if call in self._pending:
-            self._end(call, NOTHING)
+        if call in self._pending_receives:
+            self._end_call(call, NOTHING)
 
     def end_waits(self) -> None:
-        for call in self._pending:
+        for call in self._pending_receives:
             self.end_wait(call)
 
     def abandon(self, call: PendingReceive, *, has_failed: bool = False) -> None:
@@ -220,7 +222,7 @@ class GroupLeader:
         the call `has_failed`: the retry is then a new call.
         """
         if call.outcome is None:
-            self._end(call, NOTHING)
+            self._end_call(call, NOTHING)
         elif isinstance(call.outcome, ReceiveLease):
             self.release(call.outcome, call.outcome.granted.offsets)
             call.outcome = NOTHING
@@ -229,10 +231,10 @@ class GroupLeader:
 
     def on_worker_left(self, worker: str) -> None:
         """Abandon a departing worker's calls, and remove it from the line of workers."""
-        for call in [*self._pending, *self._granted]:
+        for call in [*self._pending_receives, *self._calls_being_granted]:
             if call.request.worker == worker and call.outcome is None:
                 self.abandon(call)
-        if (line := self._update_line()) is not None:
+        if (line := self._update_worker_line()) is not None:
             line.leave(worker)
         self.outputs.wake()
 
@@ -240,7 +242,7 @@ class GroupLeader:
         """Release messages that no caller has received."""
         if offsets:
             op = Settle(self.queue, leased.granted.lease, leased.secret, SettleKind.RELEASE, list(offsets))
-            self.outputs.submit(replace(op, undelivered=self.partition.settings_context().has_sweeps))
+            self.outputs.submit(replace(op, undelivered=self.partition.settings_context().has_bulk_removal))
 
     def linger_until(self, call: PendingReceive, acks: Sequence[Settle]) -> Tick:
         """Return until when the `acks` that came with `call` may wait for another entry, or 0 if they may not.
@@ -252,7 +254,7 @@ class GroupLeader:
         settings = self.record.settings
         if state is None or call.outcome is not None or not call.request.wait_ms:
             return Tick(0)
-        if acks_are_awaited(settings) or state.breaker_until:
+        if may_acks_unblock_delivery(settings) or state.breaker_until:
             return Tick(0)
         linger_ms = min(RIDE_ALONG_MS, call.request.wait_ms) if self.partition.is_node_loaded else ACK_LINGER_MS
         leases = state.leases
@@ -263,7 +265,7 @@ class GroupLeader:
     def close(self, error: RaftmqError) -> None:
         """End all that waits with `error`, because the group was deleted or the leadership has ended. A call with a
         grant in flight fails too if that yields no messages."""
-        self._rejection = error
+        self._rejection_error = error
         self.fail_pending(error)
         self.sweeper.close()
         self._notify_watchers()
@@ -275,8 +277,8 @@ class GroupLeader:
             watcher()
 
     def fail_pending(self, error: RaftmqError) -> None:
-        for call in list(self._pending):
-            self._end(call, error.copy())
+        for call in list(self._pending_receives):
+            self._end_call(call, error.copy())
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
         """Fail the waiting receive calls if `answer` is an error which shows that a queue operation they depend on was
@@ -287,11 +289,13 @@ class GroupLeader:
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
             self.fail_pending(answer)
 
-    def _end(self, call: PendingReceive, outcome: ReceiveLease | RaftmqError) -> None:
+    def _end_call(self, call: PendingReceive, outcome: ReceiveLease | RaftmqError) -> None:
         """End a call without messages. Its acknowledgements must not delay its response."""
-        assert (call in self._pending) != (call in self._granted), "a call either waits or has a grant in flight"
-        if call in self._pending:
-            self._pending.remove(call)
+        assert (call in self._pending_receives) != (call in self._calls_being_granted), (
+            "a call either waits or has a grant in flight"
+        )
+        if call in self._pending_receives:
+            self._pending_receives.remove(call)
         call.end(outcome)
         self.outputs.stop_lingering()
         self.outputs.wake()
@@ -300,30 +304,30 @@ class GroupLeader:
 
     def serve(self) -> None:
         """Propose leases for the waiting calls, end those that have timed out, and remove expired or excess records."""
-        assert (self._granting > 0) == bool(self._granted)
+        assert (self._records_being_granted > 0) == bool(self._calls_being_granted)
         state = self.state
-        self._is_held = False
+        self._is_first_call_blocked = False
         self.sweeper.resume()
         if self.suspects.holders:
             self.suspects.forget_settled()
         if self.watchers and not self.is_idle:
             self._notify_watchers()
-        if self._pending:
+        if self._pending_receives:
             is_drained = state is not None and self._is_drained(state)
             if not is_drained:
                 self.configure()
-            self._update_line()
+            self._update_worker_line()
             if state is not None and not is_drained and (calls := self._eligible_receives()):
                 wanted = calls.wanted
-                urgent = self.sweeper.urgent_below(state)
+                urgent = self.sweeper.must_read_until(state)
                 self.lookahead.read_ahead_for_calls(state, wanted, urgent)
                 self._grant_ready(state, calls, wanted, urgent)
-            for call in [call for call in self._pending.due() if not self._may_get_some(state, call)]:
-                self._end(call, NOTHING)
-        self._update_line()
+            for call in [call for call in self._pending_receives.due() if not self._may_get_messages_soon(state, call)]:
+                self._end_call(call, NOTHING)
+        self._update_worker_line()
         if state is not None:
             self.sweeper.start_round_if_due(state)
-            self._report_parked(state)
+            self._report_dead_letters(state)
 
     def _is_drained(self, state: QueueGroup) -> bool:
         """Return True only if no message can be leased now, not even after an enqueue, a timer or a change of settings.
@@ -337,39 +341,52 @@ class GroupLeader:
         due = partition.machine.queues.next_deadlines()
         return due == NEVER or not due.is_over(Now(*partition.stamp()))
 
-    def _update_line(self) -> WorkerLine | None:
+    def _update_worker_line(self) -> WorkerLine | None:
         if not self.record.settings.single_active_worker or (state := self.state) is None:
-            self._line = None
+            self._worker_line = None
             return None
-        self._line = self._line or WorkerLine(state.leases)
-        calling = [call.request.worker for call in (*self._granted, *self._pending) if call.outcome is None]
-        self._line.update(calling, state.leases, self.partition.tick())
-        self._line.preempt([call.request for call in self._pending], state.leases, is_granting=bool(self._granted))
-        return self._line
+        self._worker_line = self._worker_line or WorkerLine(state.leases)
+        calling = [
+            call.request.worker
+            for call in (*self._calls_being_granted, *self._pending_receives)
+            if call.outcome is None
+        ]
+        self._worker_line.update(calling, state.leases, self.partition.tick())
+        self._worker_line.preempt(
+            [call.request for call in self._pending_receives], state.leases, is_granting=bool(self._calls_being_granted)
+        )
+        return self._worker_line
 
-    def _is_served(self, call: PendingReceive) -> bool:
+    def _is_eligible(self, call: PendingReceive) -> bool:
         worker = call.request.worker
-        return worker not in self.suspects.holders and (self._line is None or self._line.serves(worker))
+        return worker not in self.suspects.holders and (
+            self._worker_line is None or self._worker_line.may_deliver_to(worker)
+        )
 
     @property
-    def _serves_all(self) -> bool:
-        return self._line is None and not self.suspects.holders
+    def _serves_all_workers(self) -> bool:
+        return self._worker_line is None and not self.suspects.holders
 
     def _eligible_receives(self) -> PendingReceives:
         """Return the waiting receive calls that are eligible for messages. Those of a worker that holds a suspect are
         not, and a queue group with a single active worker (like RabbitMQ's single active consumer) serves only that.
         """
-        return self._pending if self._serves_all else PendingReceives(filter(self._is_served, self._pending))
+        return (
+            self._pending_receives
+            if self._serves_all_workers
+            else PendingReceives(filter(self._is_eligible, self._pending_receives))
+        )
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
         """Divide the ready messages among the waiting receive calls, and propose a lease for each call.
 
         Without the division, the first call would take all messages. A single call gets whatever is ready when its
-        lease request is applied. Records below offset `urgent` must be enqueued first (see ``Sweeper.urgent_below``).
+        lease request is applied. Records below offset `urgent` must be enqueued first (see
+        ``Sweeper.must_read_until``).
         """
         tick, wall_ms = self.partition.stamp()
-        left = state.grantable(tick) + self.lookahead.arriving - self._granting
-        if left <= 0 and not self._granting and _changes_in_ms(state, tick, wall_ms) == 0:
+        left = state.grantable_count(tick) + self.lookahead.arriving - self._records_being_granted
+        if left <= 0 and not self._records_being_granted and _next_leasable_change_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
         if left <= 0:
             return
@@ -379,39 +396,47 @@ class GroupLeader:
                 return
             # Wait for records that are being read if the call can take them: one entry and one response serve both.
             needed = pending.horizon if self.lookahead.is_reading and left < pending.request.messages else urgent
-            is_early = self.lookahead.tracked_below(state) < min(needed, pending.horizon) and self._is_patient(pending)
+            is_early = self.lookahead.tracked_below(state) < min(
+                needed, pending.horizon
+            ) and self._is_within_arrival_wait(pending)
             if is_early or self.sweeper.must_sweep_first(state, pending):
-                self._is_held = True
+                self._is_first_call_blocked = True
                 return
             fitting = max(1, pending.request.bytes // self.partition.mean_record_bytes)
-            run_max = self._run_max(pending) or 1
+            run_max = self._same_key_messages_max(pending) or 1
             count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
-            if self.suspects.is_next(state):
+            if self.suspects.is_suspect_next(state):
                 count = 1
             if self.partition.evicted_below:
-                count = self._preloader.grantable_count(state, self._granting, count, self.lookahead.arriving)
+                count = self._preloader.grantable_count(
+                    state, self._records_being_granted, count, self.lookahead.arriving
+                )
                 if not count:
-                    self._is_held = True
+                    self._is_first_call_blocked = True
                     return
             left -= -(-count // run_max)
-            self.sweeper.before_grant(state, pending)
-            self._grant(pending, count)
+            self.sweeper.drop_excess_before_grant(state, pending)
+            self._propose_lease(pending, count)
 
-    def _run_max(self, call: PendingReceive) -> int:
+    def _same_key_messages_max(self, call: PendingReceive) -> int:
         """Return the maximum number of messages with the same key that one receive call may lease at once. A result of
         0 means the default of one message."""
         run_max = call.request.run_max
         is_wanted = run_max > 1 and self.record.settings.ordered_by_key
-        return run_max if is_wanted and self.partition.settings_context().has_sweeps else 0
+        return run_max if is_wanted and self.partition.settings_context().has_bulk_removal else 0
 
-    def _may_get_some(self, state: QueueGroup | None, call: PendingReceive) -> bool:
+    def _may_get_messages_soon(self, state: QueueGroup | None, call: PendingReceive) -> bool:
         if state is None or self._is_configuring:
             return self._is_configuring
         is_looking = self.lookahead.is_busy and state.frontier < call.horizon
-        is_open = is_looking or self._is_held or bool(self.suspects.releasing or (self._granting and state.ready))
-        return is_open and self._is_served(call) and self._is_patient(call)
+        is_open = (
+            is_looking
+            or self._is_first_call_blocked
+            or bool(self.suspects.releasing or (self._records_being_granted and state.ready))
+        )
+        return is_open and self._is_eligible(call) and self._is_within_arrival_wait(call)
 
-    def _report_parked(self, state: QueueGroup) -> None:
+    def _report_dead_letters(self, state: QueueGroup) -> None:
         """Notify the dead-letter routing that this queue group has messages for its dead-letter topic. This happens
         once whenever more messages are dead-lettered or the settings change.
         """
@@ -421,27 +446,27 @@ class GroupLeader:
             if state.parked.offsets and self.record.settings.has_dead_letters:
                 self.partition.on_dead_letters(self.queue)
 
-    def _grant(self, call: PendingReceive, count: int) -> None:
+    def _propose_lease(self, call: PendingReceive, count: int) -> None:
         assert 0 < count <= call.request.messages
         request = call.request
-        has_grace = request.wants_grace and self.partition.settings_context().has_grace
+        has_grace = request.wants_grace and self.partition.settings_context().has_lease_grace
         secret = self.scope.new_secret(self.partition.entropy, has_grace=has_grace, attempt_id=request.attempt_id)
-        self._pending.remove(call)
-        self._granted[call] = None
-        self._granting += count
+        self._pending_receives.remove(call)
+        self._calls_being_granted[call] = None
+        self._records_being_granted += count
         call.proposed = self.partition.tick()
-        lease_ms = self.with_grace(secret, request.lease_ms)
-        grant = Grant(self.queue, request.worker, count, secret, lease_ms, self._run_max(call))
-        self.outputs.submit(grant, partial(self._was_granted, call, grant))
+        lease_ms = self.lease_ms_with_grace(secret, request.lease_ms)
+        grant = Grant(self.queue, request.worker, count, secret, lease_ms, self._same_key_messages_max(call))
+        self.outputs.submit(grant, partial(self._on_grant_result, call, grant))
 
-    def with_grace(self, secret: bytes, lease_ms: int) -> int:
+    def lease_ms_with_grace(self, secret: bytes, lease_ms: int) -> int:
         """Return how long the lease with this secret is to last in the log, if `lease_ms` were requested."""
         return min(lease_ms + GRACE_MS, LEASE_MS_MAX) if self.scope.has_grace(secret) else lease_ms
 
-    def _was_granted(self, call: PendingReceive, grant: Grant, answer: QueueAnswer | RaftmqError) -> None:
-        assert call not in self._pending
-        self._granting -= grant.max
-        del self._granted[call]
+    def _on_grant_result(self, call: PendingReceive, grant: Grant, answer: QueueAnswer | RaftmqError) -> None:
+        assert call not in self._pending_receives
+        self._records_being_granted -= grant.max
+        del self._calls_being_granted[call]
         if isinstance(answer, Granted) and answer.offsets:
             assert len(answer.offsets) <= grant.max
             if call.outcome is not None:
@@ -452,17 +477,17 @@ class GroupLeader:
             pass
         elif isinstance(answer, Granted) and answer.offsets:
             leased = ReceiveLease(answer, grant.secret)
-            self._pending.note_grant(call.request, len(answer.offsets))
+            self._pending_receives.note_grant(call.request, len(answer.offsets))
             self.suspects.note_delivery(grant.worker, leased)
             call.end(leased)
         elif isinstance(answer, RaftmqError):
             call.end(answer)
-        elif self._rejection is not None:
-            call.end(self._rejection.copy())
+        elif self._rejection_error is not None:
+            call.end(self._rejection_error.copy())
         else:
-            self._pending.appendleft(call)  # earlier calls got it all; ``serve`` ends the call if it is due
+            self._pending_receives.appendleft(call)  # earlier calls got it all; ``serve`` ends the call if it is due
 
-    def _is_patient(self, call: PendingReceive) -> bool:
+    def _is_within_arrival_wait(self, call: PendingReceive) -> bool:
         return self.partition.tick() < call.arrived + ARRIVAL_WAIT_MS
 
     def due_in_ms(self) -> float:
@@ -471,17 +496,19 @@ class GroupLeader:
         if state is None:
             return inf
         wait = self.sweeper.due_in_ms(state)
-        if self._pending:
-            if self._is_held:
+        if self._pending_receives:
+            if self._is_first_call_blocked:
                 wait = min(wait, HELD_MS)
-            elif not self._granting and (self._serves_all or any(map(self._is_served, self._pending))):
-                wait = min(wait, _changes_in_ms(state, *self.partition.stamp()))
+            elif not self._records_being_granted and (
+                self._serves_all_workers or any(map(self._is_eligible, self._pending_receives))
+            ):
+                wait = min(wait, _next_leasable_change_ms(state, *self.partition.stamp()))
             elif self.suspects.holders:
                 wait = min(wait, HELD_MS)  # the suspect's lease may expire
-            if self._line is not None:
-                wait = min(wait, self._line.changes_at - self.partition.tick())
+            if self._worker_line is not None:
+                wait = min(wait, self._worker_line.next_handover_at - self.partition.tick())
         if self.watchers:
-            wait = min(wait, _changes_in_ms(state, *self.partition.stamp()))
+            wait = min(wait, _next_leasable_change_ms(state, *self.partition.stamp()))
         return wait
 
     # -- partition state ---------------------------------------------------------------------------------------------
@@ -519,8 +546,8 @@ class GroupLeader:
             return
         until = state.breaker_until
         count = state.counters[QueueCounter.BREAKER_OPENED]
-        until_before, count_before = self._breaker or (0, count)
-        self._breaker = (until, count)
+        until_before, count_before = self._last_logged_breaker or (0, count)
+        self._last_logged_breaker = (until, count)
         fields = {"group": self.partition.id, "term": self.partition.term, "queue": self.record.name}
         if count > count_before or (until and until != until_before):
             for_ms = max(0, until - self.partition.stamp().log_tick)
@@ -529,8 +556,8 @@ class GroupLeader:
             _log.info("circuit breaker closed", **fields)
 
 
-def _changes_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> float:
+def _next_leasable_change_ms(state: QueueGroup, tick: int, wall_ms: int) -> float:
     """Return the time until a timer changes which messages can be leased, or 0 if one already has."""
-    at_tick = earliest(state.next_tick(), state.grantable_from(tick))
-    at_wall = state.next_wall()
+    at_tick = earliest(state.next_timer_tick(), state.next_grantable_tick(tick))
+    at_wall = state.next_timer_wall_ms()
     return max(0, min(inf if at_tick is None else at_tick - tick, inf if at_wall is None else at_wall - wall_ms))

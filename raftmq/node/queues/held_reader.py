@@ -32,18 +32,20 @@ class HeldReader:
         self._generation = replica.generation
         self._replicas = replicas
         self._reader = reader
-        self._ahead: dict[int, bytes] = {}
+        self._read_ahead_records: dict[int, bytes] = {}
 
     async def get(self, offset: Offset) -> bytes | None:
         """Return the record, or None if it is not held. Raises DataLoss, NotLeader or Unavailable."""
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             if offset not in self._held:
                 return None
-            if (record := self._held.records.get(offset, self._ahead.get(offset))) is not None:
+            if (record := self._held.records.get(offset, self._read_ahead_records.get(offset))) is not None:
                 return record
             try:
                 # The offset may be damaged, or one that follows it.
-                self._ahead = records = await self._read([offset] if is_last else self._offsets_to_read_ahead(offset))
+                self._read_ahead_records = records = await self._read(
+                    [offset] if is_last else self._offsets_to_read_ahead(offset)
+                )
             except DataLoss:
                 continue
             if offset in records:
@@ -57,7 +59,7 @@ class HeldReader:
         self._replicas.on_damage_found(replica, problem)
         raise DataLoss(problem)
 
-    async def first_since(self, first: int, end: Offset, wall_ms: int) -> Offset:
+    async def first_offset_since(self, first: int, end: Offset, wall_ms: int) -> Offset:
         """Return the first offset in [`first`, `end`) whose record is held and was appended at or after `wall_ms`, or
         else `end`. Times never fall with the offset, so a binary search finds it.
         """
@@ -82,8 +84,12 @@ class HeldReader:
         held = self._held.offsets
         offsets = list[int]()
         size = 0
-        is_sequential = self._ahead and next(held.offsets(max(self._ahead) + 1), None) == first
-        for offset in islice(held.offsets(first), min(2 * len(self._ahead), AHEAD_RECORDS) if is_sequential else 1):
+        is_sequential = (
+            self._read_ahead_records and next(held.offsets(max(self._read_ahead_records) + 1), None) == first
+        )
+        for offset in islice(
+            held.offsets(first), min(2 * len(self._read_ahead_records), AHEAD_RECORDS) if is_sequential else 1
+        ):
             size += self._held.size_of(offset)
             if offsets and size > AHEAD_BYTES:
                 break
@@ -93,10 +99,12 @@ class HeldReader:
     async def _read(self, offsets: Sequence[int]) -> dict[int, bytes]:
         keys = [held_key(offset) for offset in offsets]
         queued = QueuedState(self._replicas.queued_ops(), self._generation).values[StateKind.QUEUE_HELD]
-        stored = await self._reader.read(partial(_values, self._generation, keys), self._generation, "a held record")
+        stored = await self._reader.read(
+            partial(_read_held_values, self._generation, keys), self._generation, "a held record"
+        )
         records = [queued.get(key) or value for key, value in zip(keys, stored, strict=True)]
         return {offset: record for offset, record in zip(offsets, records, strict=True) if record is not None}
 
 
-def _values(generation: Generation, keys: Sequence[bytes], store: Store) -> list[bytes | None]:
+def _read_held_values(generation: Generation, keys: Sequence[bytes], store: Store) -> list[bytes | None]:
     return store.state_values(generation, StateKind.QUEUE_HELD, keys)

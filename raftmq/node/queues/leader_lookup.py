@@ -44,7 +44,7 @@ class LocalQueues:
         self.flow = partitions.scheduler.background
         """The flow of background work on queues."""
         self.clock = clock
-        self._entropy = entropy
+        self._random_bytes = entropy
         self._settings_context = settings_context
         self.cache = RecordCache(cache_bytes)
         self._drivers: dict[GroupId, QueueDriver] = {}
@@ -86,12 +86,12 @@ class LocalQueues:
             if driver is not None:
                 driver.close()
             driver = self._drivers[partition] = QueueDriver(
-                replica, self._replicas, self._partitions, self.clock, self.cache, self._entropy,
+                replica, self._replicas, self._partitions, self.clock, self.cache, self._random_bytes,
                 partial(self._settings_context, partition), self.on_parked, self._drivers.pop,
             )  # fmt: skip
         return driver
 
-    def end_waits(self, partitions: Iterable[GroupId]) -> None:
+    def end_waiting_receives(self, partitions: Iterable[GroupId]) -> None:
         """End the receive calls that are waiting in these partitions. Call this when their topic has gained partitions,
         so that the callers poll all of them from then on."""
         for partition in partitions:

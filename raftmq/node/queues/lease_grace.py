@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from itertools import islice
 
 from raftmq.common.ids import NodeId, Tick
-from raftmq.core.partition.queues.commands import QueueAnswer, Retime, Retimed, Status
+from raftmq.core.partition.queues.commands import ChangeLeaseDeadline, LeaseDeadlineChanged, QueueAnswer, Status
 from raftmq.errors import RaftmqError
 from raftmq.node.queues.lease_secrets import LeaseScope
 from raftmq.node.queues.outputs import ENTRY_MESSAGES
@@ -34,19 +34,19 @@ STEP_MESSAGES = ENTRY_MESSAGES // 2
 _WORKER = re.compile(r"amqp-node-([0-9]{1,9})-")
 
 
-def worker_of(node: NodeId, suffix: str) -> str:
+def amqp_worker_name(node: NodeId, suffix: str) -> str:
     """Return a name for the worker that stands for a node's AMQP consumers."""
     return f"amqp-node-{node}-{suffix}"
 
 
 @lru_cache(maxsize=4096)
-def node_of(worker: str) -> NodeId | None:
+def node_of_amqp_worker(worker: str) -> NodeId | None:
     """Return the node whose AMQP consumers `worker` stands for, or None for any other worker."""
     match = _WORKER.match(worker)
     return None if match is None else NodeId(int(match[1]))
 
 
-def is_excused(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId) -> bool:
+def is_excused_by_overload(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId) -> bool:
     """Return whether the node `holder` is alive, and overload may be why it has not extended a lease."""
     alive = [node for node in heartbeats.nodes if heartbeats.silence_ms(node, now) < SILENT_MS]
     delays_ms = [peer.lateness + peer.waiting_ms for peer in map(heartbeats.peer, alive)]
@@ -68,7 +68,7 @@ class LapsedLeases:
         """
         group = self._group
         state = self._group.state
-        if state is None or all(node_of(worker) is None for worker in state.leases.holders):
+        if state is None or all(node_of_amqp_worker(worker) is None for worker in state.leases.holders):
             return None
         if self._is_ending:
             return 0
@@ -76,13 +76,17 @@ class LapsedLeases:
         limit = group.partition.stamp().log_tick + GRACE_MS
         if deadline is None or deadline > limit:
             return deadline and deadline - limit
-        ops: list[Retime] = []
+        ops: list[ChangeLeaseDeadline] = []
         left = STEP_MESSAGES
         for number, lease in state.leases:
             is_late = lease.outstanding and lease.deadline <= limit and not lease.origin
-            holder = node_of(lease.worker) if is_late and self._scope.has_grace(lease.secret) else None
+            holder = node_of_amqp_worker(lease.worker) if is_late and self._scope.has_grace(lease.secret) else None
             if holder is not None and not excuses(holder):
-                ops.append(Retime(group.queue, number, lease.secret, list(islice(lease.open_offsets(), left)), 0))
+                ops.append(
+                    ChangeLeaseDeadline(
+                        group.queue, number, lease.secret, list(islice(lease.in_flight_offsets(), left)), 0
+                    )
+                )
                 if not (left := left - len(ops[-1].offsets)):
                     break
         for op in ops[:-1]:
@@ -95,5 +99,5 @@ class LapsedLeases:
     def _on_step_done(self, excuses: Callable[[NodeId], bool] | None, answer: QueueAnswer | RaftmqError) -> None:
         """Go on with the next step, if there may be one. Its entry also requeues the records of this step."""
         self._is_ending = False
-        if excuses is not None and isinstance(answer, Retimed) and Status.OK in answer.statuses:
+        if excuses is not None and isinstance(answer, LeaseDeadlineChanged) and Status.OK in answer.statuses:
             self.end(excuses)

@@ -52,7 +52,7 @@ class LeaseScope:
         """Return whether the lease with this secret is longer than was requested (``lease_grace``)."""
         return secret.startswith(self._grace_prefix)
 
-    def without_foreign(self, leases: Leases, state: QueueGroup | None) -> Leases:
+    def invalidate_foreign_leases(self, leases: Leases, state: QueueGroup | None) -> Leases:
         """Return the `leases` of an acknowledge or reject request, with the invalid id NO_LEASE in place of each that
         may belong to another queue group, so that it is rejected.
 
@@ -61,7 +61,7 @@ class LeaseScope:
         checked: Leases = {}
         for (lease, secret), positions in leases.items():
             is_own = secret.startswith((self._prefix, self._grace_prefix))
-            is_own = is_own or (state is not None and _exists(state, LeaseId(lease), secret))
+            is_own = is_own or (state is not None and _has_matching_lease(state, LeaseId(lease), secret))
             checked.setdefault((lease if is_own else NO_LEASE, secret), []).extend(positions)
         return checked
 
@@ -70,7 +70,7 @@ def attempt_tag(attempt_id: str) -> bytes:
     return blake2b(attempt_id.encode(), digest_size=TAG_BYTES).digest()
 
 
-def _exists(state: QueueGroup, lease_id: LeaseId, secret: bytes) -> bool:
+def _has_matching_lease(state: QueueGroup, lease_id: LeaseId, secret: bytes) -> bool:
     """Return whether the queue group has a lease with this id and secret. If messages were moved from that lease to
     another one, check the other lease instead."""
     moved = state.leases.moved.get(lease_id, {})

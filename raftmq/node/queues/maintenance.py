@@ -21,13 +21,13 @@ from functools import partial
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId, Offset, QueueId, Term
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import Drop, Hold, Overflowed
+from raftmq.core.partition.queues.commands import Drop, HoldRecordCopy, OverflowDropped
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -39,10 +39,10 @@ from raftmq.node.partition.maintenance_schedule import Deadlines
 from raftmq.node.queues.driver import QueueDriver
 from raftmq.node.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
 from raftmq.node.queues.leader_lookup import LocalQueues
-from raftmq.node.queues.lease_grace import is_excused
+from raftmq.node.queues.lease_grace import is_excused_by_overload
 from raftmq.node.queues.outputs import ENTRY_BYTES
 from raftmq.node.queues.read_ahead import WAITING_MAX
-from raftmq.node.queues.record_cache import pack_held
+from raftmq.node.queues.record_cache import encode_held_record
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
@@ -68,7 +68,7 @@ HELD_BYTES_MAX = 64 * 1024 * 1024
 
 
 @frozen
-class TopicGroups:
+class TopicQueueGroups:
     """The queue groups of a partition's topic, according to the cluster metadata."""
 
     groups: Sequence[QueueGroupRecord]
@@ -88,40 +88,40 @@ class QueueMaintenance:
         queues: LocalQueues,
         replicas: ReplicaManager,
         maintenance: LogMaintenance,
-        groups_of: Callable[[GroupId], TopicGroups | None],
+        groups_of: Callable[[GroupId], TopicQueueGroups | None],
         held_bytes_max: int = HELD_BYTES_MAX,
     ) -> None:
         self.held_bytes_max = held_bytes_max
         self._queues = queues
         self._replicas = replicas
-        self._maintenance = maintenance
+        self._log_maintenance = maintenance
         self._groups_of = groups_of
         self._deadlines = Deadlines()
-        self._too_many_waiting: set[tuple[GroupId, int]] = set()
+        self._groups_warned_as_blocked: set[tuple[GroupId, int]] = set()
         """Groups for which the warning about too many waiting records was logged."""
-        self._dropping: dict[tuple[GroupId, QueueId], Term] = {}
-        self._holding: dict[GroupId, asyncio.Task[None]] = {}
-        self._hold_steps = asyncio.Semaphore(HOLD_STEPS_MAX)
-        self._full: dict[GroupId, tuple[int, Offset | None]] = {}
+        self._drops_in_flight: dict[tuple[GroupId, QueueId], Term] = {}
+        self._hold_tasks: dict[GroupId, asyncio.Task[None]] = {}
+        self._hold_step_semaphore = asyncio.Semaphore(HOLD_STEPS_MAX)
+        self._full_held_storage: dict[GroupId, tuple[int, Offset | None]] = {}
         """The bytes kept outside the log when a record last did not fit, and the offset of that record."""
-        self._unreadable: dict[GroupId, Offset] = {}
+        self._unreadable_offsets: dict[GroupId, Offset] = {}
         """The record that could not be read when it was to be copied out of the log."""
-        maintenance.hold_before_trim(self.hold)
+        maintenance.set_pre_trim_callback(self.hold)
 
     async def run(self) -> None:
         """Run every second until cancelled."""
         while True:
-            await next_turn(INTERVAL_S)
+            await sleep_until_aligned(INTERVAL_S)
             self._queues.expire()
-            async for partition in iterate_with_pauses(self._take_due()):
+            async for partition in iterate_with_pauses(self._take_due_partitions()):
                 self._check_partition(partition)
 
-    def _take_due(self) -> list[GroupId]:
+    def _take_due_partitions(self) -> list[GroupId]:
         """Return the partitions that have changed or whose deadline has passed."""
         replicas = self._replicas
         clock = self._queues.clock
-        changed = self._maintenance.changed_queues
-        self._maintenance.changed_queues = set()
+        changed = self._log_maintenance.changed_queues
+        self._log_maintenance.changed_queues = set()
         changed.update(self._deadlines.take_due(clock.tick(), clock.wall_ms()))
         return sorted(replicas.led_replicas.keys() & changed)
 
@@ -135,7 +135,7 @@ class QueueMaintenance:
         # A group's stored settings also depend on the number of partitions and on the cluster version.
         topics = [new for _, new in differences(before.topics, image.topics)]
         topics += [image.topic_by_id(old.topic_id) for old, new in groups if old and not new]
-        changed = self._maintenance.changed_queues
+        changed = self._log_maintenance.changed_queues
         changed.update(partition.group for topic in topics if topic for partition in topic.partitions)
         if image.cluster_version != before.cluster_version:
             changed.update(self._replicas.led_replicas)
@@ -177,12 +177,12 @@ class QueueMaintenance:
             if not group.is_configured:
                 group.configure()
                 waits.append(0)
-            if (lapses_in_ms := group.lapsed_leases.end(self._is_excused)) is not None:
+            if (lapses_in_ms := group.lapsed_leases.end(self._is_excused_by_overload)) is not None:
                 waits.append(lapses_in_ms)
             if group.orphaned_leases.release():
                 waits.append(0)
             group.log_breaker()
-            self._log_waiting(partition, machine, record)
+            self._warn_of_blocked_records(partition, machine, record)
         wanted = {record.id for record in topic.groups}
         for queue in sorted(machine.queues.groups.keys() - wanted):
             waits.append(0)
@@ -197,19 +197,21 @@ class QueueMaintenance:
         ]
         return min(waits, default=None)
 
-    def _is_excused(self, holder: NodeId) -> bool:
-        return is_excused(self._replicas.heartbeats, self._replicas.me.node, self._queues.clock.tick(), holder)
+    def _is_excused_by_overload(self, holder: NodeId) -> bool:
+        return is_excused_by_overload(
+            self._replicas.heartbeats, self._replicas.me.node, self._queues.clock.tick(), holder
+        )
 
-    def _log_waiting(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
+    def _warn_of_blocked_records(self, partition: GroupId, machine: PartitionMachine, record: QueueGroupRecord) -> None:
         """Warn once that a queue group has stopped reading new records, because too many are blocked behind earlier
         records with the same key.
         """
         key = (partition, record.id)
         state = machine.queues.groups.get(QueueId(record.id))
         if state is None or len(state.waiting) < WAITING_MAX:
-            self._too_many_waiting.discard(key)
-        elif key not in self._too_many_waiting:
-            self._too_many_waiting.add(key)
+            self._groups_warned_as_blocked.discard(key)
+        elif key not in self._groups_warned_as_blocked:
+            self._groups_warned_as_blocked.add(key)
             _log.warning(
                 "too many messages wait for others of their key", group=partition, queue=record.name, most=WAITING_MAX
             )
@@ -230,14 +232,16 @@ class QueueMaintenance:
                 depth = room.depth(extents, end, 0, wall_ms)
                 if depth.exceeded_limit(room.limit):
                     waits.append(0)
-                    if self._dropping.get(key) != driver.term:
-                        self._dropping[key] = driver.term
-                        driver.spawn(self._drop(partition, record, extents, driver))
+                    if self._drops_in_flight.get(key) != driver.term:
+                        self._drops_in_flight[key] = driver.term
+                        driver.spawn(self._drop_excess_backlog(partition, record, extents, driver))
                 elif depth.records and room.limit.max_age_ms:
                     waits.append(room.limit.max_age_ms - depth.age_ms)
         return waits
 
-    async def _drop(self, partition: GroupId, record: QueueGroupRecord, extents: Extents, driver: QueueDriver) -> None:
+    async def _drop_excess_backlog(
+        self, partition: GroupId, record: QueueGroupRecord, extents: Extents, driver: QueueDriver
+    ) -> None:
         """Drop the records that exceed the limit now. Records that arrive meanwhile are left to the next run.
 
         Only enqueued records can be dropped, and scheduled ones never are. To drop by priority or to sample, the group
@@ -248,7 +252,7 @@ class QueueMaintenance:
         try:
             while depths := depth_calculators(driver.machine.queues, [record], drops=True):
                 room = depths[0]
-                op = _drop_op(room, extents, end, driver.stamp().wall_ms)
+                op = _backlog_drop_op(room, extents, end, driver.stamp().wall_ms)
                 below: int
                 if op is not None:
                     below = op.below
@@ -261,13 +265,13 @@ class QueueMaintenance:
                     await GroupCalls(driver, record).enqueue_through(through, STEP_TIMEOUT_MS)
                     continue
                 (answer,) = [None] if op is None else await driver.execute([op], STEP_TIMEOUT_MS)
-                if not isinstance(answer, Overflowed) or not answer.records:
+                if not isinstance(answer, OverflowDropped) or not answer.records:
                     return
-                self._maintenance.overflows.note_dropped(partition, room.limit.overflow, room.name, answer.records)
+                self._log_maintenance.overflows.note_dropped(partition, room.limit.overflow, room.name, answer.records)
         except RaftmqError:
             return  # retry in the next run
         finally:
-            self._dropping.pop((partition, queue), None)
+            self._drops_in_flight.pop((partition, queue), None)
 
     # -- holding -----------------------------------------------------------------------------------------------------
 
@@ -275,10 +279,10 @@ class QueueMaintenance:
         """Start copying the few undelivered records that keep many acknowledged ones in the log, such as one that waits
         for its key, and return whether there are any that fit.
         """
-        if extents.size < SPARSE_BYTES_MIN or queues.needed_from() is None:
+        if extents.size < SPARSE_BYTES_MIN or queues.first_needed_offset() is None:
             return False
-        first, below = queues.sparse_range(SPARSE_SHARE, SPARSE_RECORDS_MAX)
-        if below == first or below <= (done_below := queues.done_below()):
+        first, below = queues.mostly_finished_range(SPARSE_SHARE, SPARSE_RECORDS_MAX)
+        if below == first or below <= (done_below := queues.finished_below_offset()):
             return False
         size = sum(extent.size for extent in extents if done_below < extent.next_offset <= below)
         return size >= SPARSE_BYTES_MIN and self.hold(partition, below, with_idle=True)
@@ -291,25 +295,25 @@ class QueueMaintenance:
         machine = self._replicas.led_replicas[partition].machine
         assert isinstance(machine, PartitionMachine)
         pinned = partial(machine.queues.pinned_offsets, below, HOLD_STEP, with_idle=with_idle)
-        size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
+        size, offset = self._full_held_storage.pop(partition, (machine.queues.held.bytes + 1, None))
         if machine.queues.held.bytes >= size and offset in pinned():
-            self._full[partition] = size, offset
+            self._full_held_storage[partition] = size, offset
             return False
-        if self._unreadable.pop(partition, None) in pinned():
+        if self._unreadable_offsets.pop(partition, None) in pinned():
             return False  # the next call tries it again
-        if partition not in self._holding:
-            work = self._queues.flow.task(self._hold(partition, below, with_idle))
-            task = self._holding[partition] = start_supervised(work, f"queue-hold-{partition}")
-            task.add_done_callback(lambda _: self._holding.pop(partition, None))
+        if partition not in self._hold_tasks:
+            work = self._queues.flow.task(self._hold_records_below(partition, below, with_idle))
+            task = self._hold_tasks[partition] = start_supervised(work, f"queue-hold-{partition}")
+            task.add_done_callback(lambda _: self._hold_tasks.pop(partition, None))
         return True
 
-    async def _hold(self, partition: GroupId, below: Offset, with_idle: bool) -> None:
+    async def _hold_records_below(self, partition: GroupId, below: Offset, with_idle: bool) -> None:
         try:
             driver = self._queues.driver(partition)
             await self._enqueue_all(partition, driver, below)
             queues = driver.machine.queues
             while not driver.is_closed:
-                async with self._hold_steps:
+                async with self._hold_step_semaphore:
                     step = max(1, min(HOLD_STEP, ENTRY_BYTES // driver.mean_record_bytes))
                     if not (pinned := queues.pinned_offsets(below, step, with_idle=with_idle)):
                         return
@@ -332,32 +336,34 @@ class QueueMaintenance:
             if record.id in driver.machine.queues.retaining_groups() and group.state and group.state.frontier < below:
                 await group.enqueue_through(Offset(below - 1), STEP_TIMEOUT_MS)
 
-    async def _hold_ops(self, partition: GroupId, driver: QueueDriver, pinned: Sequence[Offset]) -> list[Hold]:
+    async def _hold_ops(
+        self, partition: GroupId, driver: QueueDriver, pinned: Sequence[Offset]
+    ) -> list[HoldRecordCopy]:
         """Return the queue operations that save separate copies of the given records for the partition's queue groups,
         up to the first record that cannot be read or for which there is no capacity. That record and all later ones
         stay in the log.
         """
-        ops: list[Hold] = []
+        ops: list[HoldRecordCopy] = []
         size = driver.machine.queues.held.bytes
         for offset in pinned:
             batch = await driver.records.try_batch_at(offset)
             if isinstance(batch, RaftmqError):
-                self._unreadable[partition] = offset
+                self._unreadable_offsets[partition] = offset
                 fields = {"offset": offset, "reason": batch.reason, "detail": batch.message}
                 _log.warning("a queue needs a record that cannot be read: the log stays", group=partition, **fields)
                 break
-            record = pack_held(batch, offset)
+            record = encode_held_record(batch, offset)
             if size + len(record) > self.held_bytes_max:
-                self._full[partition] = size, offset
+                self._full_held_storage[partition] = size, offset
                 _log.warning("no more records are held for queues", group=partition, bytes=size)
                 break
-            ops.append(Hold(offset, record))
+            ops.append(HoldRecordCopy(offset, record))
             size += len(record)
         return ops
 
 
-def _drop_op(room: QueueGroupDepth, extents: Extents, end: Offset, wall_ms: int) -> Drop | None:
-    below = room.drop_below(extents, end, wall_ms)
+def _backlog_drop_op(room: QueueGroupDepth, extents: Extents, end: Offset, wall_ms: int) -> Drop | None:
+    below = room.drop_boundary_offset(extents, end, wall_ms)
     if below is not None:
         return Drop(room.queue, below)
     least = room.offsets_to_drop(extents, end, wall_ms) if room.drops_selectively else []

@@ -15,7 +15,7 @@ _PREFIX = "kafka-share-"
 _WORKER_BYTES_MAX = 128
 
 
-def share_worker(member_id: str) -> str:
+def share_member_worker_name(member_id: str) -> str:
     """Return the name under which a member of a share group leases records."""
     return (_PREFIX + member_id).encode()[:_WORKER_BYTES_MAX].decode(errors="ignore")
 
@@ -25,27 +25,27 @@ class OrphanedLeases:
 
     def __init__(self, group: GroupView) -> None:
         self._group = group
-        self._below = 0 if group.state is None else group.state.next_lease
+        self._first_lease_id_of_term = 0 if group.state is None else group.state.next_lease
         """Leases from this id on were granted in this term. It is 0 once no orphan is left."""
-        self._in_flight = 0
+        self._releases_in_flight = 0
 
     def release(self) -> bool:
         """Start to release them, and return whether any is left. Repeat the call until none is."""
         group = self._group
         state = self._group.state
-        if not self._below or self._in_flight or state is None:
-            return bool(self._in_flight)
+        if not self._first_lease_id_of_term or self._releases_in_flight or state is None:
+            return bool(self._releases_in_flight)
         has_members = any(worker.startswith(_PREFIX) for worker in state.leases.holders)
         for number, lease in state.leases if has_members else ():
             granted = LeaseId(lease.origin or number)
-            if granted < self._below and lease.outstanding and lease.worker.startswith(_PREFIX):
-                offsets = list(lease.open_offsets())
+            if granted < self._first_lease_id_of_term and lease.outstanding and lease.worker.startswith(_PREFIX):
+                offsets = list(lease.in_flight_offsets())
                 op = Settle(group.queue, granted, lease.secret, SettleKind.RELEASE, offsets, undelivered=True)
-                self._in_flight += 1
+                self._releases_in_flight += 1
                 group.outputs.submit(op, self._on_release_done)
-        if not self._in_flight:
-            self._below = 0
-        return bool(self._in_flight)
+        if not self._releases_in_flight:
+            self._first_lease_id_of_term = 0
+        return bool(self._releases_in_flight)
 
     def _on_release_done(self, _answer: QueueAnswer | RaftmqError) -> None:
-        self._in_flight -= 1
+        self._releases_in_flight -= 1

@@ -16,7 +16,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, max_encoded_size
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.partition.leader.transactions import Enlistment
-from raftmq.node.queues.record_cache import Ages, DecodedBatch
+from raftmq.node.queues.record_cache import AppendTimeResult, DecodedBatch
 
 IN_FLIGHT_MAX = 2
 OPS_MAX = 4_096
@@ -37,7 +37,8 @@ class SubmittedOp(NamedTuple):
     """None asks only for an entry, whose timestamps fire the timers that are due."""
     done: Done
     enlistment: Enlistment | None
-    """For a ``Reserve``, the partition's registration with the coordinator, unless its transaction is open here."""
+    """For an ``AckInTransaction``, the partition's registration with the coordinator, unless its transaction is open
+    here."""
 
 
 class ReadRecords(NamedTuple):
@@ -48,12 +49,12 @@ class ReadRecords(NamedTuple):
     done: Callable[[list[DecodedBatch] | RaftmqError], None]
 
 
-class ReadAges(NamedTuple):
+class AppendTimeQuery(NamedTuple):
     """A request to find the records from the offset `first` on that were appended by `until_ms`."""
 
     first: Offset
     until_ms: int
-    done: Callable[[Ages | RaftmqError], None]
+    done: Callable[[AppendTimeResult | RaftmqError], None]
 
 
 class Outputs:
@@ -63,24 +64,24 @@ class Outputs:
 
     def __init__(self, wake: Callable[[], None], is_last: Callable[[QueueOp], bool]) -> None:
         self.wake = wake
-        self._is_last = is_last
-        self.reads: list[ReadRecords | ReadAges] = []
+        self._is_last_op_of_entry = is_last
+        self.reads: list[ReadRecords | AppendTimeQuery] = []
         self.due: float = inf
         """The tick by which the pending ops are to be proposed. It is infinite exactly if there are none."""
         self.is_closed = False
-        self._pending: list[SubmittedOp] = []
+        self._pending_ops: list[SubmittedOp] = []
         self._idle_callbacks: list[Ended] = []
-        self._in_flight = 0
+        self._entries_in_flight = 0
 
     @property
     def has_room(self) -> bool:
         """Whether another entry may be proposed now."""
-        return self._in_flight < IN_FLIGHT_MAX and not self._idle_callbacks
+        return self._entries_in_flight < IN_FLIGHT_MAX and not self._idle_callbacks
 
     @property
-    def has_ops(self) -> bool:
+    def has_unfinished_ops(self) -> bool:
         """Whether any op has no result yet."""
-        return bool(self._pending or self._in_flight)
+        return bool(self._pending_ops or self._entries_in_flight)
 
     def submit(
         self, op: QueueOp | None, done: Done = lambda _: None, enlistment: Enlistment | None = None, by: int = 0
@@ -89,17 +90,17 @@ class Outputs:
         if self.is_closed:
             done(leadership_lost_error())
             return
-        self._pending.append(SubmittedOp(op, done, enlistment))
+        self._pending_ops.append(SubmittedOp(op, done, enlistment))
         self.due = min(self.due, by)
         self.wake()
 
     def stop_lingering(self) -> None:
         """Stop the pending ops from waiting."""
-        if self._pending:
+        if self._pending_ops:
             self.due = 0
             self.wake()
 
-    def read(self, request: ReadRecords | ReadAges) -> None:
+    def read(self, request: ReadRecords | AppendTimeQuery) -> None:
         self.reads.append(request)
         self.wake()
 
@@ -119,7 +120,7 @@ class Outputs:
             self.wake()
 
     def run_idle_callbacks(self) -> None:
-        if self._idle_callbacks and not self._in_flight:
+        if self._idle_callbacks and not self._entries_in_flight:
             callbacks = self._idle_callbacks
             self._idle_callbacks = []
             for callback in callbacks:
@@ -127,36 +128,36 @@ class Outputs:
 
     def take_entries(self, now: int) -> list[list[SubmittedOp]]:
         """Return the entries to propose now. Each is in flight until it is passed to ``on_applied``."""
-        assert bool(self._pending) == (self.due < inf)
+        assert bool(self._pending_ops) == (self.due < inf)
         entries: list[list[SubmittedOp]] = []
         while self.due <= now and self.has_room:
             count = self._count_fitting_ops()
-            entries.append(self._pending[:count])
-            del self._pending[:count]
-            self._in_flight += 1
-            if not self._pending:
+            entries.append(self._pending_ops[:count])
+            del self._pending_ops[:count]
+            self._entries_in_flight += 1
+            if not self._pending_ops:
                 self.due = inf
         return entries
 
     def _count_fitting_ops(self) -> int:
         count = size = messages = 0
-        for op, _, _ in self._pending[:OPS_MAX]:
+        for op, _, _ in self._pending_ops[:OPS_MAX]:
             size += 0 if op is None else max_encoded_size(op)
             messages += len(getattr(op, "offsets", ()))
             if count and (size > ENTRY_BYTES or messages > ENTRY_MESSAGES):
                 break
             count += 1
-            if op is not None and self._is_last(op):
+            if op is not None and self._is_last_op_of_entry(op):
                 break
         assert count > 0
         return count
 
     def on_applied(self, entry: Sequence[SubmittedOp], result: object) -> None:
         """Report the state machine's result for `entry`, or the error with which it was rejected or lost."""
-        assert 0 < self._in_flight <= IN_FLIGHT_MAX
-        self._in_flight -= 1
+        assert 0 < self._entries_in_flight <= IN_FLIGHT_MAX
+        self._entries_in_flight -= 1
         if isinstance(result, RaftmqError):
-            _fail(entry, result)
+            _fail_submitted_ops(entry, result)
         else:
             assert isinstance(result, tuple)
             answers = iter(result)
@@ -169,9 +170,9 @@ class Outputs:
         """Fail everything that is not in flight. The replica fails the rest."""
         self.is_closed = True
         self.due = inf
-        pending = self._pending
-        self._pending = []
-        _fail(pending, leadership_lost_error())
+        pending = self._pending_ops
+        self._pending_ops = []
+        _fail_submitted_ops(pending, leadership_lost_error())
         callbacks = self._idle_callbacks
         self._idle_callbacks = []
         for callback in callbacks:
@@ -182,6 +183,6 @@ def leadership_lost_error() -> NotLeader:
     return NotLeader("this node does not lead the partition any more")
 
 
-def _fail(entry: Sequence[SubmittedOp], error: RaftmqError) -> None:
+def _fail_submitted_ops(entry: Sequence[SubmittedOp], error: RaftmqError) -> None:
     for submitted in entry:
         submitted.done(error.copy())  # each caller may amend its own

@@ -10,7 +10,7 @@ from itertools import islice
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
-from raftmq.core.partition.queues.commands import Redrive, Redriven, Routed
+from raftmq.core.partition.queues.commands import MarkDeadLettersRouted, Redrive, Redriven
 from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
 from raftmq.core.partition.queues.leases import Lease
 from raftmq.core.partition.queues.offset_set import OffsetSet
@@ -146,13 +146,13 @@ async def peek(group: GroupCalls, request: PeekRequest) -> tuple[list[PeekedReco
     if request.unrouted:
         offsets = state.parked.unrouted_offsets(request.offset, most + 1, request.without)
     else:
-        offsets = offsets_in(state, request.state, request.offset, most + 1)
+        offsets = offsets_in_delivery_state(state, request.state, request.offset, most + 1)
     may_have_unknown = request.state in (RecordState.READY, RecordState.DELAYED)
     if may_have_unknown and state.frontier < end and len(offsets) <= most:
         await group.enqueue_through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
         state = group.state or state  # a seek replaces it
-        offsets = offsets_in(state, request.state, request.offset, most + 1)
-    messages = await _with_records(group, describe(state, request.state, offsets[:most], driver.stamp()))
+        offsets = offsets_in_delivery_state(state, request.state, request.offset, most + 1)
+    messages = await _add_record_contents(group, describe(state, request.state, offsets[:most], driver.stamp()))
     if len(messages) < len(offsets):
         return messages, Offset(offsets[len(messages)])
     return messages, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
@@ -168,7 +168,7 @@ def routed_dead_letters(group: GroupCalls, most: int) -> list[PeekedRecord]:
     return describe(state, RecordState.PARKED, list(islice(state.parked.routed, most)), group.driver.stamp())
 
 
-async def _with_records(group: GroupCalls, peeked: list[PeekedRecord]) -> list[PeekedRecord]:
+async def _add_record_contents(group: GroupCalls, peeked: list[PeekedRecord]) -> list[PeekedRecord]:
     """Add the readable record contents to `peeked`, keeping the first record and as many more as fit in PEEK_BYTES."""
     with Reservation(group.driver.partitions.budget, Purpose.RESPONSES) as memory:
         await memory.acquire(min(PEEK_BYTES, len(peeked) * group.driver.records.mean_bytes))
@@ -194,13 +194,13 @@ async def _read_records(group: GroupCalls, peeked: list[PeekedRecord]) -> list[P
     return peeked
 
 
-def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> list[int]:
+def offsets_in_delivery_state(group: QueueGroup, state: RecordState, first: int, most: int) -> list[int]:
     """Return the offsets of up to `most` records in the delivery state `state`, ascending from `first`. Records that
     are blocked behind an earlier one with the same key count as ready.
     """
-    offsets = group.offsets_in(state, first)
+    offsets = group.offsets_in_state(state, first)
     if state is RecordState.READY:
-        offsets = merge(offsets, group.offsets_in(RecordState.WAITING, first))
+        offsets = merge(offsets, group.offsets_in_state(RecordState.WAITING, first))
     return list(islice(offsets, most))
 
 
@@ -208,11 +208,11 @@ def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now:
     """Return the delivery state of the records at `offsets`, which are in `state`."""
     leased: dict[int, Lease] = {}
     if state is RecordState.LEASED:
-        leased = {offset: lease for _, lease in group.leases for offset in lease.open_offsets()}
-    return [_describe(group, state, offset, now, leased.get(offset)) for offset in offsets]
+        leased = {offset: lease for _, lease in group.leases for offset in lease.in_flight_offsets()}
+    return [_to_peeked_record(group, state, offset, now, leased.get(offset)) for offset in offsets]
 
 
-def _describe(
+def _to_peeked_record(
     group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int], lease: Lease | None
 ) -> PeekedRecord:
     records = group.records
@@ -245,7 +245,9 @@ async def redrive(group: GroupCalls, request: RedriveRequest) -> RedriveCount:
     ends = loop.time() + time_s
     redriven = 0
     last_begin = ends - min(time_s * RESERVED, RESERVED_MAX_S)
-    chosen, matched, looping = await _choose(group, request.filter, 0 if request.dry_run else request.messages)
+    chosen, matched, looping = await _select_redrive_offsets(
+        group, request.filter, 0 if request.dry_run else request.messages
+    )
     step = min(REDRIVE_STEP, max(1, request.per_s // 10)) if request.per_s else REDRIVE_STEP
     for first in range(0, len(chosen), step):
         offsets = chosen[first : first + step]
@@ -266,7 +268,7 @@ async def redrive(group: GroupCalls, request: RedriveRequest) -> RedriveCount:
     return RedriveCount(matched, redriven, looping)
 
 
-async def _choose(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
+async def _select_redrive_offsets(group: GroupCalls, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
     """Return the offsets of the first `most` dead letters to redrive, the number of matches, and how many of those have
     been redriven too often. The latter are never chosen: they stay at the front, and every repeated call would choose
     them again.
@@ -288,7 +290,7 @@ async def _dead_letter_chunks(group: GroupCalls, wanted: ParkedFilter) -> AsyncI
     """Yield the matching dead letters in chunks, each with the queue group's current state."""
     first = 0
     while (state := group.state) is not None:
-        scanned = offsets_in(state, RecordState.PARKED, first, SCAN_STEP)
+        scanned = offsets_in_delivery_state(state, RecordState.PARKED, first, SCAN_STEP)
         yield state, [offset for offset in scanned if wanted.matches(state, offset)]
         if len(scanned) < SCAN_STEP:
             return
@@ -316,7 +318,9 @@ async def drop_parked(
         if chosen := chosen[: most - removed]:
             parked = describe(state, RecordState.PARKED, chosen, group.driver.stamp())
             ticks = [record.parked_tick for record in parked] if names_parkings else []
-            op = Routed(group.queue, [Offset(offset) for offset in chosen], remove=True, parked_ticks=ticks)
+            op = MarkDeadLettersRouted(
+                group.queue, [Offset(offset) for offset in chosen], remove=True, parked_ticks=ticks
+            )
             await group.execute(op, int((ends - loop.time()) * 1000))
             removed += len(chosen)
     return matched, removed

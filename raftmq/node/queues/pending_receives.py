@@ -33,10 +33,10 @@ class ReceiveLease(NamedTuple):
     granted: Granted
     secret: bytes
 
-    def still_open(self, state: QueueGroup | None, log_tick: int) -> ReceiveLease:
+    def unsettled_part(self, state: QueueGroup | None, log_tick: int) -> ReceiveLease:
         """Return this without the records that were settled since, or leased to another worker."""
         lease = None if state is None else state.leases.find_live(self.granted.lease, self.secret, log_tick)
-        held = set(lease.open_offsets() if lease else ())
+        held = set(lease.in_flight_offsets() if lease else ())
         return ReceiveLease(
             replace(self.granted, offsets=[at for at in self.granted.offsets if at in held]), self.secret
         )
@@ -89,35 +89,35 @@ class PendingReceives:
     """
 
     def __init__(self, calls: Iterable[PendingReceive] = ()) -> None:
-        self._levels: dict[int, OrderedDict[PendingReceive, None]] = {}
+        self._calls_by_priority: dict[int, OrderedDict[PendingReceive, None]] = {}
         """The calls of each priority, highest first."""
-        self._weights: dict[int, int] = {}
+        self._weight_by_priority: dict[int, int] = {}
         """The total weight of each priority."""
         self._due: dict[PendingReceive, None] = {}
         self._turn_worker = ""
-        self._turn_left = 0
+        self._messages_left_in_turn = 0
         self.wanted = 0
         """The number of messages that the calls ask for together."""
         for call in calls:
             self.append(call)
 
     def __bool__(self) -> bool:
-        return bool(self._levels)
+        return bool(self._calls_by_priority)
 
     def __len__(self) -> int:
-        return sum(map(len, self._levels.values()))
+        return sum(map(len, self._calls_by_priority.values()))
 
     def __iter__(self) -> Iterator[PendingReceive]:
-        return chain.from_iterable(self._levels.values())
+        return chain.from_iterable(self._calls_by_priority.values())
 
     def __contains__(self, call: PendingReceive) -> bool:
-        return call in self._levels.get(call.request.priority, ())
+        return call in self._calls_by_priority.get(call.request.priority, ())
 
     def add(self, call: PendingReceive) -> None:
         """Add a waiting receive call. It goes ahead of the others of its priority if its worker's turn in the weighted
         round robin is not over yet.
         """
-        if self._turn_left > 0 and call.request.worker == self._turn_worker:
+        if self._messages_left_in_turn > 0 and call.request.worker == self._turn_worker:
             self.appendleft(call)
         else:
             self.append(call)
@@ -125,33 +125,33 @@ class PendingReceives:
     def append(self, call: PendingReceive) -> None:
         assert call.outcome is None, "only a call that has not ended can wait"
         priority = call.request.priority
-        if priority not in self._levels:
-            self._levels[priority], self._weights[priority] = OrderedDict(), 0
-            self._levels = dict(sorted(self._levels.items(), reverse=True))
-        self._levels[priority][call] = None
-        self._weights[priority] += call.request.weight
+        if priority not in self._calls_by_priority:
+            self._calls_by_priority[priority], self._weight_by_priority[priority] = OrderedDict(), 0
+            self._calls_by_priority = dict(sorted(self._calls_by_priority.items(), reverse=True))
+        self._calls_by_priority[priority][call] = None
+        self._weight_by_priority[priority] += call.request.weight
         self.wanted += call.request.messages
         if call.is_due:
             self._due[call] = None
 
     def appendleft(self, call: PendingReceive) -> None:
         self.append(call)
-        self._levels[call.request.priority].move_to_end(call, last=False)
+        self._calls_by_priority[call.request.priority].move_to_end(call, last=False)
 
     def remove(self, call: PendingReceive) -> None:
         priority = call.request.priority
-        del self._levels[priority][call]
-        self._weights[priority] -= call.request.weight
-        if not self._levels[priority]:
-            del self._levels[priority], self._weights[priority]
+        del self._calls_by_priority[priority][call]
+        self._weight_by_priority[priority] -= call.request.weight
+        if not self._calls_by_priority[priority]:
+            del self._calls_by_priority[priority], self._weight_by_priority[priority]
         self._due.pop(call, None)
         self.wanted -= call.request.messages
-        assert bool(self._levels) == (self.wanted > 0)
+        assert bool(self._calls_by_priority) == (self.wanted > 0)
 
     def shares(self, ready: int) -> Callable[[ReceiveRequest], int]:
         """Return a function that computes how many of the `ready` messages a receive call gets, in proportion to its
         worker's weight. A call that is alone at its priority gets as many as one lease allows."""
-        weights = dict(self._weights)
+        weights = dict(self._weight_by_priority)
 
         def share(request: ReceiveRequest) -> int:
             total = weights[request.priority]
@@ -161,10 +161,10 @@ class PendingReceives:
 
     def note_grant(self, request: ReceiveRequest, count: int) -> None:
         """Count leased messages toward the round-robin turn of the worker that received them."""
-        if self._turn_left <= 0 or request.worker != self._turn_worker:
+        if self._messages_left_in_turn <= 0 or request.worker != self._turn_worker:
             self._turn_worker = request.worker
-            self._turn_left = request.weight
-        self._turn_left -= count
+            self._messages_left_in_turn = request.weight
+        self._messages_left_in_turn -= count
 
     def mark_due(self, call: PendingReceive) -> None:
         """Record that a receive call has finished waiting for messages and must be answered. The call may have left

@@ -26,7 +26,7 @@ class Preloader:
     def __init__(self, group: GroupView) -> None:
         self._group = group
         self._is_loading = self._is_firing_timers = False
-        self._loaded: int | None = None
+        self._last_loaded_offset: int | None = None
         """The record that was just loaded. It is granted even if the cache has dropped it, so that groups that compete
         for the cache make progress."""
 
@@ -38,7 +38,7 @@ class Preloader:
         partition = self._group.partition
         start = partition.machine.log_start_offset
         end = partition.evicted_below
-        if max(start, state.floor) >= end:
+        if max(start, state.ack_floor) >= end:
             return count
         if state.ready + arriving <= granting:
             self._fire_timers()  # so that the records that are due become ready, and can be foreseen
@@ -49,26 +49,26 @@ class Preloader:
         held = partition.machine.queues.held
         cached = range(0)
         for position, offset in enumerate(islice(state.dispatch.peek_upcoming(), granting, granting + count)):
-            if offset in cached or not start <= offset < end or offset == self._loaded or offset in held:
+            if offset in cached or not start <= offset < end or offset == self._last_loaded_offset or offset in held:
                 continue
-            cached = range(offset, partition.cached_until(Offset(offset)))
+            cached = range(offset, partition.cached_batch_end(Offset(offset)))
             if not cached:
                 self._load(Offset(offset))
                 count = position
                 break
         if count:
-            self._loaded = None
+            self._last_loaded_offset = None
         return count
 
     def _load(self, offset: Offset) -> None:
         if not self._is_loading:
             self._is_loading = True
-            self._group.outputs.read(ReadRecords(offset, Offset(offset + 1), partial(self._was_read, offset)))
+            self._group.outputs.read(ReadRecords(offset, Offset(offset + 1), partial(self._on_record_read, offset)))
 
-    def _was_read(self, offset: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
+    def _on_record_read(self, offset: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
         self._is_loading = False
         if not isinstance(batches, RaftmqError):
-            self._loaded = offset
+            self._last_loaded_offset = offset
         elif not isinstance(batches, OffsetOutOfRange):  # otherwise retention has removed it, and others come next
             self._group.fail_pending(batches)
 

@@ -12,7 +12,7 @@ from raftmq.core.partition.queues.commands import QueueAnswer, Remove
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.errors import RaftmqError, UnknownQueueGroup
 from raftmq.node.queues.group_leader import GroupLeader
-from raftmq.node.queues.outputs import Outputs, ReadAges, ReadRecords, SubmittedOp, leadership_lost_error
+from raftmq.node.queues.outputs import AppendTimeQuery, Outputs, ReadRecords, SubmittedOp, leadership_lost_error
 from raftmq.node.queues.pending_receives import ReceiveRetries
 from raftmq.node.queues.views import PartitionView
 
@@ -21,7 +21,7 @@ class Ready(NamedTuple):
     """The output of one pass. Each entry is reported to ``Outputs.on_applied``, and each read to its ``done``."""
 
     entries: list[list[SubmittedOp]]
-    reads: list[ReadRecords | ReadAges]
+    reads: list[ReadRecords | AppendTimeQuery]
     due_in_ms: int | None
     """When the next pass is due if no event comes first."""
 
@@ -71,7 +71,7 @@ class QueueLeader:
             self._is_firing_timers = True
             self.outputs.submit(None, on_done)
 
-    def on_appended(self) -> bool:
+    def on_entries_appended(self) -> bool:
         """Handle entries that are about to be written and replicated. Return whether a pass now may add an entry that
         shares their round: leases for the new records, or acknowledgements that were waiting for one.
         """

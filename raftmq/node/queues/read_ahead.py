@@ -31,17 +31,17 @@ WAITING_MAX = 1_048_576
 """A group gets no further records while this number of them are waiting behind others with the same key."""
 
 
-def idle_count(state: QueueGroup) -> int:
+def unleased_count(state: QueueGroup) -> int:
     """Return the number of a queue group's unleased records that are ready, blocked behind an earlier record with the
     same key, or delayed."""
     return state.ready + len(state.waiting) + len(state.delayed)
 
 
-def has_room(state: QueueGroup) -> bool:
+def may_read_ahead(state: QueueGroup) -> bool:
     """Return whether the queue group may read more records from the log ahead of demand, without exceeding its limits
     on unleased and blocked records.
     """
-    return idle_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
+    return unleased_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
 
 
 class Lookahead:
@@ -60,7 +60,7 @@ class Lookahead:
         self._group = group
         self._enqueue_end = 0
         """The end offset of the enqueue in flight, or 0."""
-        self._waiting: list[Ended] = []
+        self._enqueue_waiters: list[Ended] = []
         self._former_delays: list[tuple[int, int]] = []
         """The end of the log at each change of the group's delay in this term, and the delay until then."""
 
@@ -75,7 +75,7 @@ class Lookahead:
         """
         return max(state.frontier, self._enqueue_end)
 
-    def keep_delay(self) -> None:
+    def remember_delivery_delay(self) -> None:
         """Remember the queue group's current delivery delay, so that it still applies to the records already in the
         log. Call this before the setting changes.
         """
@@ -118,10 +118,10 @@ class Lookahead:
         stable_end = min(end, partition.next_offset)
         if batches and batches[-1].next_offset >= stable_end:
             self.is_busy = True
-            self._was_read(first, batches)
+            self._on_records_read(first, batches)
         elif first < stable_end:
             self.is_busy = True
-            self._group.outputs.read(ReadRecords(first, stable_end, partial(self._was_read, first)))
+            self._group.outputs.read(ReadRecords(first, stable_end, partial(self._on_records_read, first)))
 
     def step(self, state: QueueGroup, below: int, ended: Ended) -> None:
         """Enqueue the next records before the offset `below`, which must be stable and not enqueued yet. `ended` is
@@ -129,7 +129,7 @@ class Lookahead:
         """
         self.begin(state, below - state.frontier)
         assert self.is_busy, "there are unseen records"
-        self._waiting.append(ended)
+        self._enqueue_waiters.append(ended)
 
     def enqueue_op(self, first: Offset, batches: list[DecodedBatch]) -> Enqueue:
         """Return the op that enqueues the records of `batches` from the offset `first` on."""
@@ -138,7 +138,7 @@ class Lookahead:
         gap = group.partition.restore_gap
         return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at, gap)
 
-    def _was_read(self, first: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
+    def _on_records_read(self, first: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
         assert self.is_reading
         group = self._group
         if not isinstance(batches, RaftmqError):
@@ -147,14 +147,14 @@ class Lookahead:
             scheduled = sum(1 for options in op.options if options.deliver_at_ms)
             self.arriving = op.next - first - scheduled
             self._enqueue_end = op.next
-            group.outputs.submit(op, self._was_applied)
+            group.outputs.submit(op, self._on_enqueue_applied)
         elif group.state is not None and group.state.frontier != first:
             self.end(None)  # the log was trimmed meanwhile: other records come next now
         else:
             self.end(batches)
             group.fail_pending(batches)
 
-    def _was_applied(self, answer: QueueAnswer | RaftmqError) -> None:
+    def _on_enqueue_applied(self, answer: QueueAnswer | RaftmqError) -> None:
         self.end(answer if isinstance(answer, RaftmqError) else None)
         self._group.fail_if_refused(answer)
 
@@ -163,7 +163,7 @@ class Lookahead:
         self.is_busy = False
         self.arriving = 0
         self._enqueue_end = 0
-        waiting = self._waiting
-        self._waiting = []
+        waiting = self._enqueue_waiters
+        self._enqueue_waiters = []
         for ended in waiting:
             ended(error and error.copy())

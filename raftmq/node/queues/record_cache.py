@@ -22,7 +22,7 @@ from raftmq.core.records.placeholders import LOST_ID
 from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes
 from raftmq.errors import CorruptBatch, NotLeader, NotReady, OffsetOutOfRange, RaftmqError
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 
@@ -59,13 +59,13 @@ class SparseRecords(Sequence[types_pb2.Record]):
     def __init__(self, records: Sequence[types_pb2.Record], deltas: Sequence[int], span: int) -> None:
         self.deltas = deltas
         self._records = dict(zip(deltas, records, strict=True))
-        self._range = range(span)
+        self._offset_deltas = range(span)
         self._placeholder = types_pb2.Record()
         for record in records:
             record.ClearField("offset_delta")  # it is meaningless without the batch
 
     def __len__(self) -> int:
-        return len(self._range)
+        return len(self._offset_deltas)
 
     @overload
     def __getitem__(self, index: int) -> types_pb2.Record: ...
@@ -73,8 +73,8 @@ class SparseRecords(Sequence[types_pb2.Record]):
     def __getitem__(self, index: slice) -> list[types_pb2.Record]: ...
     def __getitem__(self, index: int | slice) -> types_pb2.Record | list[types_pb2.Record]:
         if isinstance(index, slice):
-            return [self._records.get(delta, self._placeholder) for delta in self._range[index]]
-        return self._records.get(self._range[index], self._placeholder)
+            return [self._records.get(delta, self._placeholder) for delta in self._offset_deltas[index]]
+        return self._records.get(self._offset_deltas[index], self._placeholder)
 
     def is_gap(self, delta: int) -> bool:
         return delta not in self._records
@@ -126,7 +126,7 @@ class DecodedBatch:
         return self.size + RECORD_BYTES * max(1, self.count)
 
 
-class Ages(NamedTuple):
+class AppendTimeResult(NamedTuple):
     """What a read has found out about the append times of a partition's records from some offset on."""
 
     oldest_ms: int
@@ -146,21 +146,21 @@ class RecordCache:
         """The number of partitions that have batches in the cache."""
         self.downloaded_at = -math.inf
         """The loop time at which a queue last read ahead from the object store."""
-        self._used: OrderedDict[tuple[Records, Offset], tuple[int, float]] = OrderedDict()
+        self._lru_batches: OrderedDict[tuple[Records, Offset], tuple[int, float]] = OrderedDict()
         """The size of each batch and the loop time of its last use, least recently used first."""
 
     @property
-    def share_bytes(self) -> int:
+    def partition_share_bytes(self) -> int:
         """How much one partition may read at a time, so that all partitions can keep a few such reads."""
         return self.size_max // (4 * max(1, self.partitions))
 
     def touch(self, records: Records, batch: DecodedBatch) -> None:
         """Mark a batch as recently used, and evict others if necessary."""
         key = (records, batch.base_offset)
-        size, _ = self._used.pop(key, (0, 0.0))
-        self._used[key] = batch.memory, asyncio.get_running_loop().time()
+        size, _ = self._lru_batches.pop(key, (0, 0.0))
+        self._lru_batches[key] = batch.memory, asyncio.get_running_loop().time()
         self.total += batch.memory - size
-        while self.total > self.size_max and len(self._used) > 1:
+        while self.total > self.size_max and len(self._lru_batches) > 1:
             self._drop_oldest()
 
     def is_in_use(self) -> bool:
@@ -170,11 +170,11 @@ class RecordCache:
     def expire(self) -> None:
         """Evict the batches that have been unused for long. Call this periodically."""
         long_ago = asyncio.get_running_loop().time() - (DOWNLOADED_IDLE_S if self.is_in_use() else IDLE_S)
-        while self._used and next(iter(self._used.values()))[1] < long_ago:
+        while self._lru_batches and next(iter(self._lru_batches.values()))[1] < long_ago:
             self._drop_oldest()
 
     def forget(self, records: Records, base: Offset) -> None:
-        self.total -= self._used.pop((records, base))[0]
+        self.total -= self._lru_batches.pop((records, base))[0]
 
     def shrink(self, size: int) -> None:
         """Evict the least recently used batches until at most `size` bytes are left."""
@@ -182,7 +182,7 @@ class RecordCache:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        (records, base), (size, _) = self._used.popitem(last=False)
+        (records, base), (size, _) = self._lru_batches.popitem(last=False)
         self.total -= size
         records.drop(base)
 
@@ -196,19 +196,19 @@ class Records:
         self._compacted_before = compacted_before
         self._was_compacted_before = 0
         self._read = read
-        self._held = held
+        self._read_held_record = held
         self._cache = cache
         self._batches: dict[Offset, DecodedBatch] = {}
         """The cached batches by base offset."""
-        self._bases: list[Offset] = []
+        self._base_offsets: list[Offset] = []
         self._bytes = self._count = 0
         self.mean_bytes = 1
         """Mean size of the records in memory; at least 1."""
 
     @property
     def share(self) -> int:
-        """The number of records of the mean size in ``RecordCache.share_bytes``."""
-        return max(1, self._cache.share_bytes // (self.mean_bytes + RECORD_BYTES))
+        """The number of records of the mean size in ``RecordCache.partition_share_bytes``."""
+        return max(1, self._cache.partition_share_bytes // (self.mean_bytes + RECORD_BYTES))
 
     async def batch_at(self, offset: Offset) -> DecodedBatch | None:
         """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it is
@@ -216,30 +216,34 @@ class Records:
         """
         if (before := self._compacted_before()) != self._was_compacted_before:
             self._was_compacted_before = before
-            for base in self._bases[: bisect_left(self._bases, before)]:  # they may have values that are erased now
+            for base in self._base_offsets[
+                : bisect_left(self._base_offsets, before)
+            ]:  # they may have values that are erased now
                 self._evict(base)
         batch = self.cached_batch(offset, or_compacted=True)
         if batch is not None and not batch.is_compacted:
             return batch
-        if (held := await self._held(offset)) is None:
+        if (held := await self._read_held_record(offset)) is None:
             # During the read, the record may be held and then removed from the log.
             try:
                 batch = batch or await self._read_batch(offset)
             except OffsetOutOfRange:
-                if (held := await self._held(offset)) is None:
+                if (held := await self._read_held_record(offset)) is None:
                     raise
             else:
-                if batch is None or not batch.is_compacted or (held := await self._held(offset)) is None:
+                if batch is None or not batch.is_compacted or (held := await self._read_held_record(offset)) is None:
                     return batch
-        return unpack_held(offset, held)
+        return decode_held_record(offset, held)
 
     async def _read_batch(self, offset: Offset) -> DecodedBatch | None:
         wanted: DecodedBatch | None = None
         ahead = 0
-        most_bytes = max(1, min(READ_BYTES, self._cache.share_bytes))
+        most_bytes = max(1, min(READ_BYTES, self._cache.partition_share_bytes))
         for row in await self._read(offset, most_bytes if self._is_sequential(offset) else 1):
             header = types_pb2.BatchHeader.FromString(row.header)
-            if wanted is not None and ahead + _least_memory(header) > min(DECODE_BYTES, self._cache.share_bytes):
+            if wanted is not None and ahead + _min_decoded_bytes(header) > min(
+                DECODE_BYTES, self._cache.partition_share_bytes
+            ):
                 break  # decoded, the batches ahead would take too long, or drop others from the cache
             batch = self._cache_batch(row, header)
             ahead += batch.memory
@@ -251,8 +255,8 @@ class Records:
         """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. If so,
         the following batches are read ahead. Reads for fair delivery, dead letters and retries are scattered, and
         decoding a MiB for each would keep the node busy."""
-        at = bisect_right(self._bases, offset) - 1
-        return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
+        at = bisect_right(self._base_offsets, offset) - 1
+        return at >= 0 and (offset - self._batches[self._base_offsets[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
     async def try_batch_at(self, offset: Offset) -> DecodedBatch | RaftmqError:
         """Return the batch that contains `offset`. An error that affects only this record is returned instead of
@@ -280,8 +284,8 @@ class Records:
             self._cache.downloaded_at = asyncio.get_running_loop().time()
         batches: list[DecodedBatch] = []
         offset, size = first, 0
-        while offset < end and size <= self._cache.share_bytes:
-            if must_pause():
+        while offset < end and size <= self._cache.partition_share_bytes:
+            if is_budget_exhausted():
                 await pause()
             batch = await self.batch_at(offset)
             if batch is None:
@@ -300,7 +304,7 @@ class Records:
         size = 0
         for row in rows:
             header = types_pb2.BatchHeader.FromString(row.header)
-            if size + _least_memory(header) > DECODE_BYTES:
+            if size + _min_decoded_bytes(header) > DECODE_BYTES:
                 break
             batches.append(self._cache_batch(row, header))
             size += batches[-1].memory
@@ -308,10 +312,10 @@ class Records:
 
     def cached_batch(self, offset: Offset, *, or_compacted: bool = False) -> DecodedBatch | None:
         """Return the batch that contains `offset`, if it is in memory."""
-        at = bisect_right(self._bases, offset) - 1
+        at = bisect_right(self._base_offsets, offset) - 1
         if at < 0:
             return None
-        batch = self._batches[self._bases[at]]
+        batch = self._batches[self._base_offsets[at]]
         if offset >= batch.next_offset or (batch.is_compacted and not or_compacted):
             return None
         self._cache.touch(self, batch)
@@ -322,8 +326,8 @@ class Records:
         gone = self._batches.pop(base)
         self._bytes -= gone.size
         self._count -= 0 if gone.is_hidden else gone.count
-        del self._bases[bisect_right(self._bases, base) - 1]
-        self._cache.partitions -= not self._bases
+        del self._base_offsets[bisect_right(self._base_offsets, base) - 1]
+        self._cache.partitions -= not self._base_offsets
 
     def _evict(self, base: Offset) -> None:
         self._cache.forget(self, base)
@@ -331,11 +335,11 @@ class Records:
 
     def clear(self) -> None:
         """Forget all batches."""
-        for base in self._bases:
+        for base in self._base_offsets:
             self._cache.forget(self, base)
-        self._cache.partitions -= bool(self._bases)
+        self._cache.partitions -= bool(self._base_offsets)
         self._batches = {}
-        self._bases = []
+        self._base_offsets = []
         self._bytes = 0
         self._count = 0
 
@@ -348,8 +352,8 @@ class Records:
             self._evict(row.base_offset)  # compaction cuts the log into other batches
         decoded = _decode_row(row, header) if row.index else replace(_decode_row(row, header), is_compacted=True)
         self._batches[row.base_offset] = decoded
-        self._cache.partitions += not self._bases
-        insort(self._bases, row.base_offset)
+        self._cache.partitions += not self._base_offsets
+        insort(self._base_offsets, row.base_offset)
         self._bytes += decoded.size
         self._count += 0 if decoded.is_hidden else decoded.count
         self.mean_bytes = max(1, self._bytes // max(1, self._count))
@@ -357,12 +361,12 @@ class Records:
         return decoded
 
 
-def _least_memory(header: types_pb2.BatchHeader) -> int:
+def _min_decoded_bytes(header: types_pb2.BatchHeader) -> int:
     """Return the memory that a batch will take when it is decoded, or less if it is in Kafka's format."""
     return header.raw_size + RECORD_BYTES * header.count
 
 
-def without_messages(row: BatchRow) -> BatchRow:
+def as_empty_control_batch(row: BatchRow) -> BatchRow:
     """Return a copy of an aborted batch that has no payload and is flagged as a control batch, so that queue groups
     skip its offsets.
     """
@@ -371,7 +375,7 @@ def without_messages(row: BatchRow) -> BatchRow:
     return replace(row, header=header.SerializeToString(), payload=b"")
 
 
-def compacted_away(first: Offset, end: Offset, wall_ms: int) -> BatchRow:
+def compacted_gap_batch(first: Offset, end: Offset, wall_ms: int) -> BatchRow:
     """Return a batch without records for a range of offsets from which compaction has removed all."""
     header = types_pb2.BatchHeader(flags=FLAG_CONTROL).SerializeToString()
     return BatchRow(first, 0, LogIndex(0), Term(0), wall_ms, header, b"", end - first)
@@ -411,7 +415,7 @@ _WALL = struct.Struct(">Q")
 _UNREADABLE = 1 << 63
 
 
-def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
+def encode_held_record(batch: DecodedBatch, offset: Offset) -> bytes:
     """Encode a record so that it can be kept after it is removed from the log, with its append time and whether it is
     readable.
     """
@@ -424,7 +428,7 @@ def held_wall_ms(held: bytes) -> int:
     return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
 
 
-def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
+def decode_held_record(offset: Offset, held: bytes) -> DecodedBatch:
     """Decode a record copy that a queue group keeps outside the log, as a batch of one record."""
     record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
@@ -476,7 +480,7 @@ def enqueue_op(
         if len(records) == ENQUEUE_MAX:
             break
     keys = [key_hash(record) for record in records] if settings.ordered_by_key else ()
-    lanes = [lane_hash(record, settings.fair_by) for record in records] if settings.fair_by else ()
+    lanes = [fairness_key_hash(record, settings.fair_by) for record in records] if settings.fair_by else ()
     sizes = [len(record.value) for record in records] if settings.max_value_bytes else ()
     following = Offset(first + len(records))
     return Enqueue(
@@ -508,18 +512,18 @@ def _clamp_time(wall_ms: int) -> WallMs:
 
 def key_hash(record: types_pb2.Record) -> int:
     """Return a non-zero hash of the record's key, or 0 if it has no key."""
-    return _hash(record.key) if record.HasField("key") else 0
+    return _nonzero_hash(record.key) if record.HasField("key") else 0
 
 
-def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
+def fairness_key_hash(record: types_pb2.Record, fair_by: str) -> int:
     """Return the hash of the record's key or header that `fair_by` names, or 0 if it has none. Fair queuing takes turns
     among these values, for example one per tenant.
     """
     if fair_by == "key":
         return key_hash(record)
     name = fair_by.removeprefix("header:")
-    return next((_hash(header.value) for header in record.headers if header.name == name), 0)
+    return next((_nonzero_hash(header.value) for header in record.headers if header.name == name), 0)
 
 
-def _hash(value: bytes) -> int:
+def _nonzero_hash(value: bytes) -> int:
     return int.from_bytes(blake2b(value, digest_size=8).digest(), "big") or 1

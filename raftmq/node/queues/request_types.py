@@ -146,7 +146,7 @@ class SettleRequest:
 
 
 @frozen
-class ReserveRequest:
+class TransactionalAckRequest:
     """A request to acknowledge messages within a producer's transaction."""
 
     tokens: Sequence[DeliveryToken]
@@ -178,7 +178,7 @@ class PublishRequest:
     """The batch to append. Its ``settled`` is filled in from `acks`."""
 
 
-def by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
+def group_tokens_by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
     leases: Leases = {}
     first = 0
     for lease, run in groupby(map(itemgetter(0, 2), tokens)):

@@ -18,10 +18,10 @@ from raftmq.core.partition.queues.settings import (
     DUE_RULES,
     RULES,
     TIMED_RULES,
-    AtEnd,
     Ordering,
     QueueRetention,
     QueueSettings,
+    RetriesExhaustedAction,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.settings import QueueSettings as GroupSettings
@@ -38,18 +38,18 @@ class SettingsContext(NamedTuple):
     """The id of the cluster, which goes into the secrets of leases (see ``lease_secrets``)."""
 
     @property
-    def is_exact(self) -> bool:
+    def has_fractional_rate_shares(self) -> bool:
         """Whether all nodes support dividing a queue group's delivery rate limit into fractional shares per
         partition."""
         return self.cluster_version >= DRAIN_SHARED
 
     @property
-    def has_sweeps(self) -> bool:
+    def has_bulk_removal(self) -> bool:
         """Whether all nodes support bulk removal of queue records, and releases that do not count as a delivery."""
         return self.cluster_version >= SWEEPS
 
     @property
-    def has_grace(self) -> bool:
+    def has_lease_grace(self) -> bool:
         """Whether every future leader will end a lease that has a grace period (``lease_grace``) on time."""
         return self.cluster_version >= LEASE_GRACE
 
@@ -65,7 +65,7 @@ class SettingsContext(NamedTuple):
         return RULES if self.cluster_version >= QUEUE_RULES else 0
 
 
-def acks_are_awaited(settings: GroupSettings) -> bool:
+def may_acks_unblock_delivery(settings: GroupSettings) -> bool:
     """Return whether an acknowledgement may make other messages deliverable, or make room for new ones."""
     return settings.ordered_by_key or settings.single_active_worker or bool(settings.depth)
 
@@ -74,7 +74,7 @@ def settings_version(group: QueueGroupRecord, context: SettingsContext) -> tuple
     """Return a version tuple for a queue group's settings, to check cheaply whether a partition's stored copy is
     outdated. It equals the ``version_key`` of the result of ``settings_of``.
     """
-    drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
+    drain_parts = context.partitions if context.has_fractional_rate_shares and group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
 
 
@@ -86,8 +86,10 @@ def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSetti
         **same,
         version=version,
         ordering=Ordering.KEY if stored.ordered_by_key else Ordering.NONE,
-        at_end=AtEnd.DROP if stored.at_end == "drop" else AtEnd.PARK,
-        drain_per_s=stored.drain_per_s if context.is_exact else -(-stored.drain_per_s // context.partitions),
+        at_end=RetriesExhaustedAction.DROP if stored.at_end == "drop" else RetriesExhaustedAction.PARK,
+        drain_per_s=stored.drain_per_s
+        if context.has_fractional_rate_shares
+        else -(-stored.drain_per_s // context.partitions),
         drain_parts=drain_parts,
         is_fair=bool(stored.fair_by),
         retention=_RETENTIONS[stored.retention],

@@ -25,44 +25,46 @@ class WorkerLine:
 
     def __init__(self, leases: Leases) -> None:
         granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
-        self._gone_at: dict[str, float] = {worker: inf for _, worker in granted[-1:]}
+        self._expiry_by_worker: dict[str, float] = {worker: inf for _, worker in granted[-1:]}
         """When each worker loses its place, or infinity while it is busy."""
-        self._priority = 0
+        self._active_worker_priority = 0
         """The priority in the active worker's latest call."""
         self._is_handing_over = False
 
     @property
     def active(self) -> str | None:
-        return next(iter(self._gone_at), None)
+        return next(iter(self._expiry_by_worker), None)
 
     @property
-    def changes_at(self) -> float:
+    def next_handover_at(self) -> float:
         """When the active worker will lose its place to another, or infinity if no timer is pending."""
-        return next(iter(self._gone_at.values())) if len(self._gone_at) > 1 else inf
+        return next(iter(self._expiry_by_worker.values())) if len(self._expiry_by_worker) > 1 else inf
 
     def update(self, calling: Iterable[str], leases: Leases, now: float) -> None:
         """Update the list of workers. `calling` lists the workers of all pending calls, in order of arrival."""
         busy = dict.fromkeys(calling, inf)
         if (active := self.active) is not None and active in leases.holders:
             busy[active] = inf
-        kept = {worker: min(at, now + GONE_AFTER_MS) for worker, at in self._gone_at.items() if at > now}
-        self._gone_at = kept | busy
+        kept = {worker: min(at, now + GONE_AFTER_MS) for worker, at in self._expiry_by_worker.items() if at > now}
+        self._expiry_by_worker = kept | busy
 
     def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:
         """Hand over to the first waiting worker with the highest priority, if it outranks the active worker. The
         handover waits until the active worker has no lease and no lease request is in flight. Call this after
         ``update``."""
         active = self.active
-        self._priority = next((call.priority for call in waiting if call.worker == active), self._priority)
+        self._active_worker_priority = next(
+            (call.priority for call in waiting if call.worker == active), self._active_worker_priority
+        )
         rival = max(waiting, key=lambda call: call.priority, default=None)
-        self._is_handing_over = rival is not None and rival.priority > self._priority
+        self._is_handing_over = rival is not None and rival.priority > self._active_worker_priority
         if rival is not None and self._is_handing_over and not is_granting and active not in leases.holders:
-            self._gone_at = {rival.worker: inf} | self._gone_at
-            self._priority = rival.priority
+            self._expiry_by_worker = {rival.worker: inf} | self._expiry_by_worker
+            self._active_worker_priority = rival.priority
             self._is_handing_over = False
 
-    def serves(self, worker: str) -> bool:
+    def may_deliver_to(self, worker: str) -> bool:
         return worker == self.active and not self._is_handing_over
 
     def leave(self, worker: str) -> None:
-        self._gone_at.pop(worker, None)
+        self._expiry_by_worker.pop(worker, None)

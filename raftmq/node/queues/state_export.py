@@ -23,13 +23,13 @@ TEXT_MAX = 128 * 1024
 """A range ends once the reasons and errors of its dead letters have this many characters."""
 
 
-def unfinished_in(state: QueueGroup, page: int) -> int:
+def unfinished_bitmap(state: QueueGroup, page: int) -> int:
     """Return the bitmap of a page's offsets that are open or not enqueued yet."""
     return state.open.page(page) | page_mask(page, state.frontier, (page + 1) << SHIFT)
 
 
-def digest_of(state: QueueGroup, page: int) -> bytes:
-    return _digest(unfinished_in(state, page), _stored_dead_letters(state, page))
+def page_digest(state: QueueGroup, page: int) -> bytes:
+    return _digest(unfinished_bitmap(state, page), _stored_dead_letters(state, page))
 
 
 def _digest(unfinished: int, dead_letters: bytes) -> bytes:
@@ -51,9 +51,9 @@ def _stored_dead_letters(state: QueueGroup, page: int) -> bytes:
 def list_pages(machine: PartitionMachine, state: QueueGroup, first: int) -> mirrored_queues_pb2.QueuePages:
     listed = mirrored_queues_pb2.QueuePages(
         start_offset=state.start,
-        lowest_unfinished=state.floor,
+        lowest_unfinished=state.ack_floor,
         unread_offset=state.frontier,
-        log_start_offset=machine.queues.first_readable(state.settings),
+        log_start_offset=machine.queues.earliest_start_offset(state.settings),
         end_offset=machine.next_offset,
         settled=max(0, state.closed - state.counters[QueueCounter.HIDDEN]) + len(state.parked.offsets),
     )
@@ -66,7 +66,7 @@ def list_pages(machine: PartitionMachine, state: QueueGroup, first: int) -> mirr
         if len(listed.pages) == LISTED_MAX or hashed >= HASHED_BYTES_MAX:
             listed.next_page = page
             break
-        unfinished = unfinished_in(state, page)
+        unfinished = unfinished_bitmap(state, page)
         stored = _stored_dead_letters(state, page)
         hashed += len(stored)
         listed.pages.add(
@@ -91,7 +91,7 @@ def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
     queue_range = mirrored_queues_pb2.QueueRange(
         first_offset=first,
         next_offset=(page + 1) << SHIFT,
-        finished_from=_finished_from(state, first),
+        finished_from=_start_of_finished_run(state, first),
         unread_offset=state.frontier,
     )
     for offset in offsets_in_page(
@@ -106,14 +106,14 @@ def read_range(state: QueueGroup, first: int) -> mirrored_queues_pb2.QueueRange:
         size += len(letter.reason) + len(letter.error)
     mask = page_mask(page, first, queue_range.next_offset)
     redrives = state.records.redrives
-    queue_range.unfinished = to_bytes(unfinished_in(state, page) & mask)
+    queue_range.unfinished = to_bytes(unfinished_bitmap(state, page) & mask)
     if redrives.pages:
         redriven = (offset for offset in offsets_in_page(page, state.open.page(page) & mask) if redrives[offset])
         queue_range.redriven = to_bytes(sum(1 << offset % WIDTH for offset in redriven))
     return queue_range
 
 
-def _finished_from(state: QueueGroup, first: int) -> int:
+def _start_of_finished_run(state: QueueGroup, first: int) -> int:
     """Return where the run of finished offsets begins that ends at the offset `first`."""
     if first > state.frontier:
         return first

@@ -11,18 +11,18 @@ from typing import NamedTuple
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import (
-    Align,
+    AlignWithMirrorSource,
     CopiedDeadLetter,
     DeliveryOptions,
     Enqueue,
-    Reopened,
+    ReopenedRecord,
     Seek,
 )
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, offsets_in_page, page_mask
 from raftmq.errors import NotReady, OffsetOutOfRange, UnknownQueueGroup
 from raftmq.node.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
-from raftmq.node.queues.state_export import dead_letter_at, unfinished_in
+from raftmq.node.queues.state_export import dead_letter_at, unfinished_bitmap
 
 TOKEN_BYTES = 16
 
@@ -56,7 +56,7 @@ class SourceRange:
         return sum(1 << offset % WIDTH for offset in self.dead_letters)
 
 
-class Remainder(NamedTuple):
+class RemainingDifference(NamedTuple):
     """What still differs after a write, as in ``WriteQueueRangeResponse``."""
 
     unfinished: int
@@ -67,7 +67,7 @@ class Remainder(NamedTuple):
 async def begin(group: GroupCalls) -> bytes:
     """Return a new fencing token, once no write with an earlier one can take effect any more."""
     token = group.leader.import_token = group.driver.entropy(TOKEN_BYTES)
-    if group.leader.outputs.has_ops:
+    if group.leader.outputs.has_unfinished_ops:
         await group.driver.execute([None], STEP_TIMEOUT_MS)  # ops are applied in order
     return token
 
@@ -80,14 +80,14 @@ class Importer:
 
     def __init__(self, group: GroupCalls, token: bytes, admit: Callable[[], None]) -> None:
         self._group = group
-        self._token = token
-        self._admit = admit
+        self._fencing_token = token
+        self._check_not_promoting = admit
 
     @property
     def state(self) -> QueueGroup:
         """The group's applied state, if this write may still change it."""
-        self._admit()
-        if not self._token or self._token != self._group.leader.import_token:
+        self._check_not_promoting()
+        if not self._fencing_token or self._fencing_token != self._group.leader.import_token:
             raise Superseded
         if (state := self._group.state) is None:
             raise UnknownQueueGroup("the group was deleted", field="group")
@@ -95,21 +95,21 @@ class Importer:
 
     async def restart(self, offset: int) -> None:
         """Restart the group at `offset`, unless that would discard messages that it holds outside the log."""
-        first = self._group.driver.machine.queues.first_readable(self.state.settings)
-        if self.state.floor >= first:
-            await self._execute(Seek(self._group.queue, Offset(max(offset, first))))
+        first = self._group.driver.machine.queues.earliest_start_offset(self.state.settings)
+        if self.state.ack_floor >= first:
+            await self._submit_fenced(Seek(self._group.queue, Offset(max(offset, first))))
 
-    async def write(self, source: SourceRange) -> Remainder:
+    async def write(self, source: SourceRange) -> RemainingDifference:
         """Apply the part of `source` whose records are copied. Nothing is logged if it is applied already."""
         queue = self._group.queue
         page = source.page
         end = self._group.driver.next_offset
         run_end = next(offsets_in_page(page, source.unfinished), source.next)
-        await self._finish_run(source.finished_from, min(run_end, end))
+        await self._finish_offset_range(source.finished_from, min(run_end, end))
         parked = source.parked_mask
         if settled := (source.finished_mask | parked) & page_mask(page, 0, end):
             await self._enqueue_below((page << SHIFT) + settled.bit_length())
-        reopened, gaps = await self._read(page, source.unfinished & ~unfinished_in(self.state, page))
+        reopened, gaps = await self._read(page, source.unfinished & ~unfinished_bitmap(self.state, page))
         state = self.state
         present = state.open.page(page) | sum(1 << reopening.offset % WIDTH for reopening in reopened)
         letters = [
@@ -120,10 +120,12 @@ class Importer:
         finished = source.finished_mask & state.open.page(page)
         unparked = source.unfinished & ~parked & state.parked.offsets.page(page)
         if finished or unparked or reopened or letters:
-            await self._execute(Align(queue, page, finished, unparked, source.redriven, reopened, letters))
-        return _remainder(self.state, source, gaps)
+            await self._submit_fenced(
+                AlignWithMirrorSource(queue, page, finished, unparked, source.redriven, reopened, letters)
+            )
+        return _remaining_difference(self.state, source, gaps)
 
-    async def _execute(self, op: Align | Seek) -> None:
+    async def _submit_fenced(self, op: AlignWithMirrorSource | Seek) -> None:
         """Submit `op` in the same step that checks the promotion and the fencing token, and wait for its result."""
         _ = self.state
         await self._group.driver.execute([op], STEP_TIMEOUT_MS)
@@ -132,23 +134,23 @@ class Importer:
         while (state := self.state).frontier < offset:
             await self._group.enqueue_step(state, offset)
 
-    async def _finish_run(self, first: int, after: int) -> None:
+    async def _finish_offset_range(self, first: int, after: int) -> None:
         """Finish all offsets in [`first`, `after`). Records that are not enqueued yet are skipped without a read."""
         if first >= after:
             return
         queue = self._group.queue
         await self._enqueue_below(first)
         if self.state.frontier < after:
-            await self._execute(Align(queue, skip_from=first, skip_to=after))
+            await self._submit_fenced(AlignWithMirrorSource(queue, skip_from=first, skip_to=after))
         for page in [page for page in self.state.open.pages() if first >> SHIFT <= page <= after >> SHIFT]:
             if bits := self.state.open.page(page) & page_mask(page, first, after):
-                await self._execute(Align(queue, page, bits))
+                await self._submit_fenced(AlignWithMirrorSource(queue, page, bits))
 
-    async def _read(self, page: int, closed: int) -> tuple[list[Reopened], int]:
+    async def _read(self, page: int, closed: int) -> tuple[list[ReopenedRecord], int]:
         """Read the records of the bitmap `closed` that are still in the log. Also return the bitmap of the offsets
         among them that have no record.
         """
-        reopened: list[Reopened] = []
+        reopened: list[ReopenedRecord] = []
         gaps = 0
         after = (page + 1) << SHIFT
         closed &= page_mask(page, max(self.state.start, self._group.driver.machine.uncompacted_from), after)
@@ -171,21 +173,23 @@ class Importer:
         return reopened, gaps
 
 
-def _to_reopened(op: Enqueue, options: DeliveryOptions) -> Reopened:
+def _to_reopened(op: Enqueue, options: DeliveryOptions) -> ReopenedRecord:
     key, lane, size = (values[options.offset - op.first] if values else 0 for values in (op.keys, op.lanes, op.sizes))
-    return Reopened(options.offset, key, lane, size, options.priority, options.deliver_at_ms, options.expires_at_ms)
+    return ReopenedRecord(
+        options.offset, key, lane, size, options.priority, options.deliver_at_ms, options.expires_at_ms
+    )
 
 
-def _remainder(state: QueueGroup, source: SourceRange, gaps: int) -> Remainder:
+def _remaining_difference(state: QueueGroup, source: SourceRange, gaps: int) -> RemainingDifference:
     """Compare the applied state with `source`. The source counts an offset that it has not read yet as unfinished even
     if it is a transaction marker, so a gap there is no difference.
     """
     page = source.page
-    unfinished = unfinished_in(state, page)
+    unfinished = unfinished_bitmap(state, page)
     irrelevant = gaps & page_mask(page, source.unread, source.next)
     unread = max(0, source.first - max(source.finished_from, state.frontier))
     surplus = state.parked.offsets.page(page) & page_mask(page, source.first, source.next) & ~source.parked_mask
-    return Remainder(
+    return RemainingDifference(
         unread + (source.finished_mask & unfinished).bit_count(),
         (source.unfinished & ~unfinished & ~irrelevant).bit_count(),
         surplus.bit_count() + sum(dead_letter_at(state, at) != letter for at, letter in source.dead_letters.items()),

@@ -20,7 +20,7 @@ from raftmq.node.queues.pending_receives import ReceiveLease
 from raftmq.node.queues.views import GroupView
 
 
-class Suspects:
+class PoisonSuspects:
     def __init__(self, group: GroupView) -> None:
         self._group = group
         self.holders: dict[str, ReceiveLease] = {}
@@ -37,7 +37,7 @@ class Suspects:
         is_last_attempt = 0 < state.records.failures[offset] == state.settings.attempts_max - 1
         return is_last_attempt and not state.records.due[offset]  # a handler's failure has a back-off
 
-    def is_next(self, state: QueueGroup) -> bool:
+    def is_suspect_next(self, state: QueueGroup) -> bool:
         """Return whether the next grant will probably begin with a suspect, so that it should take no more."""
         if not state.records.failures.pages:
             return False
@@ -61,11 +61,11 @@ class Suspects:
         release = Settle(group.queue, granted.lease, leased.secret, SettleKind.RELEASE, list(granted.offsets[count:]))
         self.releasing += 1
         group.outputs.submit(
-            replace(release, undelivered=group.partition.settings_context().has_sweeps), self._was_released
+            replace(release, undelivered=group.partition.settings_context().has_bulk_removal), self._on_release_done
         )
         return replace(granted, offsets=granted.offsets[:count])
 
-    def _was_released(self, _answer: QueueAnswer | RaftmqError) -> None:
+    def _on_release_done(self, _answer: QueueAnswer | RaftmqError) -> None:
         self.releasing -= 1
 
     def note_delivery(self, worker: str, leased: ReceiveLease) -> None:
@@ -78,5 +78,5 @@ class Suspects:
         self.holders = {
             worker: leased
             for worker, leased in self.holders.items()
-            if leased.still_open(state, log_tick).granted.offsets
+            if leased.unsettled_part(state, log_tick).granted.offsets
         }

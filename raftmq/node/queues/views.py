@@ -49,7 +49,7 @@ class PartitionView(Protocol):
     @property
     def restore_gap(self) -> RestoreGap: ...
 
-    def cached_until(self, offset: Offset) -> Offset:
+    def cached_batch_end(self, offset: Offset) -> Offset:
         """Return the end of the batch that contains `offset` if it is in memory, and otherwise 0."""
 
     @property

@@ -36,7 +36,7 @@ class Application(Protocol):
         """Handle entries that were persisted, committed or applied."""
 
     def next_deadline(self) -> Tick:
-        """Return when ``propose_due`` must be called next."""
+        """Return when ``propose_due_commands`` must be called next."""
 
-    def propose_due(self, now: Tick, wall_ms: int) -> list[GroupId]:
+    def propose_due_commands(self, now: Tick, wall_ms: int) -> list[GroupId]:
         """Propose the periodic commands that are due, and return their Raft groups."""

@@ -40,7 +40,7 @@ _M_ARENA_MAX = -8  # from malloc.h
 _log = structlog.get_logger(__name__)
 
 
-def use_one_arena() -> None:
+def use_one_malloc_arena() -> None:
     """Make all threads allocate from one glibc arena, unless the environment configures arenas. Call this before
     starting threads.
 
@@ -60,7 +60,7 @@ def trim_allocator() -> None:
         trim(0)
 
 
-class IdleMemory:
+class IdleMemoryReleaser:
     """A background task that releases memory when the node is idle.
 
     `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
@@ -75,13 +75,13 @@ class IdleMemory:
         caches: Sequence[Cache],
         failed: Callable[[StorageError], None],
     ) -> None:
-        self._unwritten = unwritten
+        self._unflushed_bytes = unwritten
         self._flush = flush
         self._caches = caches
-        self._failed = failed
-        self._last = 0
-        self._quiet = 0
-        self._peak = 0
+        self._on_failure = failed
+        self._last_sample_bytes = 0
+        self._idle_sample_count = 0
+        self._peak_cache_bytes = 0
         """The most that the caches have held since the last release. The allocator may still have all of it."""
         self._task: asyncio.Task[None] | None = None
 
@@ -96,20 +96,22 @@ class IdleMemory:
 
     def is_due(self) -> bool:
         """Sample memory use, and return whether the node is idle and holds enough memory to be worth releasing."""
-        held = self._unwritten()
-        self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES else 0
-        self._last = held
-        self._peak = max(self._peak, sum(cache.total for cache in self._caches))
+        held = self._unflushed_bytes()
+        self._idle_sample_count = (
+            self._idle_sample_count + 1 if abs(held - self._last_sample_bytes) < QUIET_BYTES else 0
+        )
+        self._last_sample_bytes = held
+        self._peak_cache_bytes = max(self._peak_cache_bytes, sum(cache.total for cache in self._caches))
         needed = sum(cache.total for cache in self._caches if cache.is_in_use())
-        return self._quiet >= QUIET_LOOKS and max(held, self._peak - needed) > WORTH_BYTES
+        return self._idle_sample_count >= QUIET_LOOKS and max(held, self._peak_cache_bytes - needed) > WORTH_BYTES
 
     async def release(self) -> None:
         """Shrink the caches, flush RocksDB and trim the allocator."""
         for cache in self._caches:
             if not cache.is_in_use():
                 cache.shrink(KEPT_BYTES)
-        self._peak = 0
-        work = asyncio.ensure_future(asyncio.to_thread(self._write_and_trim))
+        self._peak_cache_bytes = 0
+        work = asyncio.ensure_future(asyncio.to_thread(self._flush_and_trim_allocator))
         try:
             await asyncio.shield(work)
         except asyncio.CancelledError:
@@ -118,10 +120,10 @@ class IdleMemory:
         except StorageExhausted as error:
             _log.info("tables stay in memory", reason=str(error))
         except StorageError as error:
-            self._failed(error)
-        self._quiet = 0
+            self._on_failure(error)
+        self._idle_sample_count = 0
 
-    def _write_and_trim(self) -> None:
+    def _flush_and_trim_allocator(self) -> None:
         self._flush()
         trim_allocator()
 

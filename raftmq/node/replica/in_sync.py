@@ -47,22 +47,22 @@ class InSyncSet:
         self._me = me
         self._followers = followers
         self._began = now
-        self._noop = noop_index
+        self._noop_index = noop_index
         self._lag_max = lag_max
-        self._growth: deque[tuple[Tick, LogIndex]] = deque()
+        self._last_index_history: deque[tuple[Tick, LogIndex]] = deque()
         """(tick, last index of the log since then), ascending in both."""
-        self._uncommitted: deque[tuple[Tick, LogIndex]] = deque()
-        """Like `_growth`, for the entries that are not committed yet."""
-        self._commit_took = 0
-        self._floor = noop_index
-        self._reported: list[ReplicaId] = []
-        """The voters that had caught up at the last ``report``."""
+        self._uncommitted_appends: deque[tuple[Tick, LogIndex]] = deque()
+        """Like `_last_index_history`, for the entries that are not committed yet."""
+        self._last_commit_latency = 0
+        self._required_index = noop_index
+        self._last_reported_caught_up: list[ReplicaId] = []
+        """The voters that had caught up at the last ``report_to_probation``."""
 
     def note_appended(self, now: Tick, last_index: LogIndex) -> None:
         """Record that the log now ends at `last_index`."""
-        if not self._uncommitted:
-            self._commit_took = 0
-        for growth in (self._growth, self._uncommitted):
+        if not self._uncommitted_appends:
+            self._last_commit_latency = 0
+        for growth in (self._last_index_history, self._uncommitted_appends):
             if growth and now - growth[-1][0] < self.GRAIN:
                 # Merging into the newest sample dates this growth a little early: a replica may leave up to GRAIN
                 # sooner.
@@ -72,78 +72,82 @@ class InSyncSet:
 
     def note_committed(self, now: Tick, index: LogIndex) -> None:
         """Record that the log is committed up to `index`."""
-        while self._uncommitted and self._uncommitted[0][1] <= index:
-            self._commit_took = now - self._uncommitted.popleft()[0]
+        while self._uncommitted_appends and self._uncommitted_appends[0][1] <= index:
+            self._last_commit_latency = now - self._uncommitted_appends.popleft()[0]
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_log_idle(self) -> bool:
         """Whether the log has been idle for longer than the allowed replica lag, so that a replica must hold the whole
-        log to be in sync. This reflects the last call of ``floor``.
+        log to be in sync. This reflects the last call of ``required_index``.
         """
-        return not self._growth
+        return not self._last_index_history
 
-    def floor(self, now: Tick) -> LogIndex:
+    def required_index(self, now: Tick) -> LogIndex:
         """Return the log index that a replica must have reached to be in sync. It is the index at which the log ended
         some time ago: the allowed lag (``lag_max``) plus the latest commit latency."""
-        growth = self._growth
-        since = now - self._lag_max - self._commit_took
+        growth = self._last_index_history
+        since = now - self._lag_max - self._last_commit_latency
         while growth and growth[0][0] <= since:
-            self._floor = growth.popleft()[1]
-        return self._floor
+            self._required_index = growth.popleft()[1]
+        return self._required_index
 
     def members(self, now: Tick) -> list[ReplicaId]:
         """Return the voters that are in sync, including the leader."""
-        return self._members_among(self.caught_up(now))
+        return self._exclude_probation_voters(self.caught_up(now))
 
-    def report(self, probation: Probation, now: Tick) -> list[ReplicaId]:
+    def report_to_probation(self, probation: Probation, now: Tick) -> list[ReplicaId]:
         """Tell `probation` which followers have fallen behind or caught up since the last call. Return ``members``."""
         caught_up = self.caught_up(now)
-        if caught_up != self._reported:
+        if caught_up != self._last_reported_caught_up:
             matches = self._followers.matches()
             has_majority = len(caught_up) >= majority(len(matches))  # if not, the leader may be the one at fault
-            for voter in sorted({*caught_up} ^ {*self._reported, self._me}):
+            for voter in sorted({*caught_up} ^ {*self._last_reported_caught_up, self._me}):
                 if voter in caught_up:
                     probation.note_caught_up(voter.node)
-                elif has_majority and voter in matches and self._is_fit(voter):
+                elif has_majority and voter in matches and self._is_healthy_voter(voter):
                     probation.note_behind(voter.node, now)
-            self._reported = caught_up
-        return self._members_among(caught_up)
+            self._last_reported_caught_up = caught_up
+        return self._exclude_probation_voters(caught_up)
 
     def caught_up(self, now: Tick) -> list[ReplicaId]:
         """Return the voters that would be in sync if ``probation`` left none out."""
-        floor = self.floor(now)
+        floor = self.required_index(now)
         matches = self._followers.matches()
         return [
-            voter for voter, match in matches.items() if voter == self._me or (match >= floor and self._is_fit(voter))
+            voter
+            for voter, match in matches.items()
+            if voter == self._me or (match >= floor and self._is_healthy_voter(voter))
         ]
 
-    def _is_fit(self, voter: ReplicaId) -> bool:
+    def _is_healthy_voter(self, voter: ReplicaId) -> bool:
         followers = self._followers
         return not (followers.is_suspect(voter) or followers.is_dead(voter) or followers.is_short(voter))
 
-    def _members_among(self, caught_up: list[ReplicaId]) -> list[ReplicaId]:
+    def _exclude_probation_voters(self, caught_up: list[ReplicaId]) -> list[ReplicaId]:
         left_out = self._followers.left_out
-        if left_out and self._can_spare(caught_up):
+        if left_out and self._can_spare_probation_voters(caught_up):
             return [voter for voter in caught_up if voter.node not in left_out]
         return caught_up
 
-    def _can_spare(self, caught_up: list[ReplicaId]) -> bool:
+    def _can_spare_probation_voters(self, caught_up: list[ReplicaId]) -> bool:
         """Return whether enough voters remain without those left out. A leader whose disk lags does not count."""
         followers = self._followers
         matches = followers.matches()
         required = max(followers.min_in_sync() or len(matches), majority(len(matches)))
-        steady = sum(voter.node not in followers.left_out and matches[voter] >= self._floor for voter in caught_up)
+        steady = sum(
+            voter.node not in followers.left_out and matches[voter] >= self._required_index for voter in caught_up
+        )
         return steady >= required
 
     def all_keep_up(self, now: Tick) -> bool:
         """Return whether every voter holds enough of the log to be in sync."""
-        return min(self._followers.matches().values()) >= self.floor(now)
+        return min(self._followers.matches().values()) >= self.required_index(now)
 
     def leader_lags(self, now: Tick) -> bool:
         """Return whether the leader's own disk is too far behind to count as in sync, although it has had time to catch
         up. Such a leader keeps leading and commits through its followers' disks, but its new entries stay in memory,
         and no request with acks ALL is acknowledged."""
-        return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.floor(now)
+        return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.required_index(now)
 
     def index_on_all_replicas(self, now: Tick) -> LogIndex:
         """Return the highest index that is durable on every replica that acks ALL must wait for."""
@@ -152,8 +156,8 @@ class InSyncSet:
         held = matches.get(self._me, _NO_LIMIT)
         if min(matches.values()) == held:
             return held
-        floor = self.floor(now)
-        if followers.left_out and self._can_spare(self.caught_up(now)):
+        floor = self.required_index(now)
+        if followers.left_out and self._can_spare_probation_voters(self.caught_up(now)):
             matches = {voter: match for voter, match in matches.items() if voter.node not in followers.left_out}
         for voter, match in matches.items():
             if match >= held or followers.is_dead(voter):
@@ -167,7 +171,7 @@ class InSyncSet:
         return LogIndex(0) if held == _NO_LIMIT else held
 
 
-def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
+def sorted_node_ids(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
     """Return the sorted node ids of these replicas."""
     return tuple(sorted([member.node for member in members]))
 

@@ -47,7 +47,7 @@ class LeadingReplica(ReplicaState, Protocol):
     def propose(self, kind: EntryKind, draft: Proposal) -> LogIndex: ...
 
 
-class Rounds(Protocol):
+class RoundScheduler(Protocol):
     """Schedules work and writes for a node's next round. ``ReplicaManager`` explains the members."""
 
     me: ReplicaId

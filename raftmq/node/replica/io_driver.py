@@ -148,37 +148,37 @@ class Driver:
     ) -> None:
         self.stats = DriverStats()
         self._store = store
-        self._failed = failed
+        self._on_failure = failed
         self._scheduler = scheduler or Scheduler()
         self._fatal_errors = FatalErrors(self.fail)
         self._replicas: ReplicaManager | None = None
         self._loop = asyncio.get_running_loop()
         self._round_due = True
         """It is true until ``start``, so that ``wake`` does nothing while another thread loads the replicas."""
-        self._gathering: asyncio.TimerHandle | None = None
+        self._deferred_round_timer: asyncio.TimerHandle | None = None
         """The timer of the round that is waiting for a sync to end."""
         self._has_new_inputs = False
-        self._due_since_s = 0.0
-        self._senders: set[Flow] = set()
+        self._round_due_since_s = 0.0
+        self._contributing_flows: set[Flow] = set()
         """The flows that have added to the next round while the node was busy."""
-        self._syncing = 0
+        self._rounds_awaiting_sync = 0
         """Number of rounds whose sync has not been reported yet."""
-        self._handed = 0
+        self._rounds_in_flight = 0
         """Rounds that the storage thread has not reported yet."""
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_for = Tick(0)
+        self._timer_deadline = Tick(0)
         self._queue: SimpleQueue[Round | None] = SimpleQueue()
-        self._writer = threading.Thread(target=self._write_rounds, name="raftmq-storage", daemon=True)
-        self._readers = ThreadPoolExecutor(2, thread_name_prefix="raftmq-reader")
-        self._unsettled = False
-        self._is_slow = False
+        self._writer_thread = threading.Thread(target=self._write_rounds, name="raftmq-storage", daemon=True)
+        self._reader_pool = ThreadPoolExecutor(2, thread_name_prefix="raftmq-reader")
+        self._is_checkpoint_sync_due = False
+        self._is_disk_logged_as_slow = False
         """The disk state that was last logged."""
         self._stopped = False
-        self._broken: BaseException | None = None
+        self._fatal_error: BaseException | None = None
 
     def start(self, replicas: ReplicaManager) -> None:
         self._replicas = replicas
-        self._writer.start()
+        self._writer_thread.start()
         self._round_due = False
         self.wake()
 
@@ -190,10 +190,10 @@ class Driver:
             with self._fatal_errors:
                 self._replicas.flush_state()
         self._run_round()
-        self._end()
+        self._mark_stopped()
         self._queue.put(None)
-        await self._loop.run_in_executor(None, self._writer.join)
-        await self._loop.run_in_executor(None, self._readers.shutdown)
+        await self._loop.run_in_executor(None, self._writer_thread.join)
+        await self._loop.run_in_executor(None, self._reader_pool.shutdown)
 
     @property
     def queued_rounds(self) -> int:
@@ -203,20 +203,20 @@ class Driver:
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         """Read batches from disk on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_batches, generation, offset, end, max_bytes)
-        return await self._for_reader(read, generation, f"the records at offset {offset}", offset=offset)
+        return await self._run_on_reader_thread(read, generation, f"the records at offset {offset}", offset=offset)
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
         """Run ``Store.read_entries`` on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_entries, generation, first, last, max_bytes)
-        return await self._for_reader(read, generation, f"the log from entry {first} on", index=first)
+        return await self._run_on_reader_thread(read, generation, f"the log from entry {first} on", index=first)
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Run `work` on a reader thread and return its result. Raises DataLoss if the stored data cannot be read."""
-        return await self._for_reader(partial(work, self._store), generation, what)
+        return await self._run_on_reader_thread(partial(work, self._store), generation, what)
 
-    async def _for_reader(
+    async def _run_on_reader_thread(
         self,
         read: Callable[[], T],
         generation: Generation,
@@ -232,7 +232,7 @@ class Driver:
         if self._stopped:
             raise Unavailable(f"{what} cannot be read, because this node is stopping")
         try:
-            return await self._loop.run_in_executor(self._readers, read)
+            return await self._loop.run_in_executor(self._reader_pool, read)
         except StorageError as error:
             is_stored = self._replicas is None or self._replicas.needs_generation(generation, index, offset)
             if is_stored and not isinstance(error, SegmentDamaged):  # its repair reports that
@@ -247,13 +247,13 @@ class Driver:
         syncing or the node is busy."""
         self._has_new_inputs = True
         if self._scheduler.is_busy and (flow := current_flow()) is not None:
-            self._senders.add(flow)
+            self._contributing_flows.add(flow)
         if self._round_due or self._stopped:
             return
         self._round_due = True
-        self._due_since_s = self._loop.time()
-        if self._syncing:
-            self._gathering = self._loop.call_later(GATHER_S, self._run_or_defer_round)
+        self._round_due_since_s = self._loop.time()
+        if self._rounds_awaiting_sync:
+            self._deferred_round_timer = self._loop.call_later(GATHER_S, self._run_or_defer_round)
         else:
             self._loop.call_soon(self._run_or_defer_round)
 
@@ -261,9 +261,9 @@ class Driver:
 
     def _run_or_defer_round(self) -> None:
         """Run the round that is due, unless the scheduler's next turn is likely to add to it."""
-        if self._gathering is not None:
-            self._gathering.cancel()
-            self._gathering = None
+        if self._deferred_round_timer is not None:
+            self._deferred_round_timer.cancel()
+            self._deferred_round_timer = None
         if self._scheduler.is_busy and self._expects_inputs():
             self._has_new_inputs = False
             self._scheduler.after_turn(self._run_or_defer_round)
@@ -271,29 +271,29 @@ class Driver:
             self._run_round()
 
     def _expects_inputs(self) -> bool:
-        waited_s = self._loop.time() - self._due_since_s
-        if len(self._senders) == 1 and next(iter(self._senders)).has_new_work:
+        waited_s = self._loop.time() - self._round_due_since_s
+        if len(self._contributing_flows) == 1 and next(iter(self._contributing_flows)).has_new_work:
             return waited_s < PIPELINE_GATHER_S
         return self._has_new_inputs and waited_s < BUSY_GATHER_S
 
     def _run_round(self) -> None:
         self._round_due = False
-        self._senders.clear()
+        self._contributing_flows.clear()
         if self._stopped or self._replicas is None:
             return
         try:
             made, reads = self._replicas.round()
-            if made is not None and not (made.ops or made.must_sync or self._handed):
+            if made is not None and not (made.ops or made.must_sync or self._rounds_in_flight):
                 # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
                 self._replicas.on_persisted(made)
                 made = None
             for order in reads:
-                self._readers.submit(self._read, order)
+                self._reader_pool.submit(self._read, order)
             self.rearm()
             if made is not None:  # This comes last, so that the storage thread does not wake up to wait for the GIL.
                 made.queued_at = time.monotonic()
-                self._syncing += made.must_sync
-                self._handed += 1
+                self._rounds_awaiting_sync += made.must_sync
+                self._rounds_in_flight += 1
                 self._queue.put(made)
         except Exception as error:  # noqa: BLE001
             self.fail(error)
@@ -304,10 +304,10 @@ class Driver:
             return
         deadline = self._replicas.next_deadline()
         if self._timer is not None:
-            if deadline == self._armed_for:
+            if deadline == self._timer_deadline:
                 return
             self._timer.cancel()
-        self._armed_for = deadline
+        self._timer_deadline = deadline
         delay = max(0, deadline - SystemClock().tick()) / 1000
         self._timer = self._loop.call_later(delay, self._tick)
 
@@ -323,22 +323,22 @@ class Driver:
     def _on_persisted(self, rounds: list[Round]) -> None:
         if self._stopped or self._replicas is None:
             return
-        self._handed -= len(rounds)
-        self._syncing -= sum(map(_must_sync, rounds))
+        self._rounds_in_flight -= len(rounds)
+        self._rounds_awaiting_sync -= sum(map(_must_sync, rounds))
         try:
             for done in rounds:
                 self._replicas.on_persisted(done)
         except Exception as error:  # noqa: BLE001
             self.fail(error)
-        if self._gathering is not None:
+        if self._deferred_round_timer is not None:
             self._run_or_defer_round()
 
-    def _read_back(self, result: ReadResult) -> None:
+    def _on_read_done(self, result: ReadResult) -> None:
         if not self._stopped and self._replicas is not None:
             with self._fatal_errors:
                 self._replicas.read_done(result)
 
-    def _read_failed(self, order: ReadOrder, error: StorageError) -> None:
+    def _on_read_failed(self, order: ReadOrder, error: StorageError) -> None:
         """Report that a replica's log cannot be read. This affects only that replica, not the node, because other
         replicas hold the same entries."""
         if not self._stopped and self._replicas is not None and self._replicas.read_failed(order, error):
@@ -352,12 +352,12 @@ class Driver:
     def fail(self, error: BaseException) -> None:
         """Stop permanently because storage or the replica manager failed. Other components that see such a failure also
         call this."""
-        if self._broken is None:
-            self._broken = error
-            self._end()
-            self._failed(error)
+        if self._fatal_error is None:
+            self._fatal_error = error
+            self._mark_stopped()
+            self._on_failure(error)
 
-    def _end(self) -> None:
+    def _mark_stopped(self) -> None:
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -368,10 +368,10 @@ class Driver:
         try:
             while (rounds := self._next_rounds()) is not None:
                 self._write_and_sync(rounds)
-                self._post(partial(self._on_persisted, rounds))
+                self._post_to_event_loop(partial(self._on_persisted, rounds))
         except Exception as error:  # noqa: BLE001
             # After any error, the state of the disk is unknown.
-            self._post(partial(self.fail, error))
+            self._post_to_event_loop(partial(self.fail, error))
 
     def _write_and_sync(self, rounds: list[Round]) -> None:
         stats = self.stats
@@ -384,7 +384,7 @@ class Driver:
             must_sync |= io_round.must_sync
         stats.rounds += len(rounds)
         if ops:
-            self._write(ops)
+            self._write_retrying_stalls(ops)
             written = time.monotonic()
             stats.write.add(written - began)
             began = written
@@ -394,16 +394,16 @@ class Driver:
             took = ended - began
             stats.sync.add(took)
             stats.recent_syncs.append((ended, took))
-            if took >= SLOW_SYNC_S or self._is_slow:
+            if took >= SLOW_SYNC_S or self._is_disk_logged_as_slow:
                 self._log_disk_state(stats.slow_sync_s(ended))
-            self._unsettled = True
+            self._is_checkpoint_sync_due = True
         stats.busy_since = None
 
     def _log_disk_state(self, slow_sync_s: float) -> None:
-        if bool(slow_sync_s) is self._is_slow:
+        if bool(slow_sync_s) is self._is_disk_logged_as_slow:
             return
-        self._is_slow = bool(slow_sync_s)
-        if self._is_slow:
+        self._is_disk_logged_as_slow = bool(slow_sync_s)
+        if self._is_disk_logged_as_slow:
             _log.warning("the disk is slow", sync_s=round(slow_sync_s, 1))
         else:
             _log.info("the disk keeps up again")
@@ -413,10 +413,10 @@ class Driver:
         driver stops.
         """
         try:
-            first = self._queue.get(timeout=IDLE_SETTLE_S if self._unsettled else None)
+            first = self._queue.get(timeout=IDLE_SETTLE_S if self._is_checkpoint_sync_due else None)
         except Empty:
             self._store.settle()
-            self._unsettled = False
+            self._is_checkpoint_sync_due = False
             first = self._queue.get()
         if first is None:
             return None
@@ -430,7 +430,7 @@ class Driver:
             rounds.append(another)
         return rounds
 
-    def _write(self, ops: list[WriteOp]) -> None:
+    def _write_retrying_stalls(self, ops: list[WriteOp]) -> None:
         began = time.monotonic()
         warned = False
         while True:
@@ -453,7 +453,7 @@ class Driver:
         if warned:
             _log.info("storage takes writes again", seconds=round(time.monotonic() - began, 1))
 
-    def _post(self, call: Callable[[], None]) -> None:
+    def _post_to_event_loop(self, call: Callable[[], None]) -> None:
         try:
             self._loop.call_soon_threadsafe(call)
         except RuntimeError:
@@ -466,8 +466,8 @@ class Driver:
         try:
             entries = self._store.read_entries(order.generation, order.first, order.last, order.max_bytes)
         except StorageError as error:
-            self._post(partial(self._read_failed, order, error))
+            self._post_to_event_loop(partial(self._on_read_failed, order, error))
         except Exception as error:  # noqa: BLE001  otherwise the reader of these entries would wait forever
-            self._post(partial(self.fail, error))
+            self._post_to_event_loop(partial(self.fail, error))
         else:
-            self._post(partial(self._read_back, ReadResult(order, tuple(entries))))
+            self._post_to_event_loop(partial(self._on_read_done, ReadResult(order, tuple(entries))))

@@ -48,9 +48,9 @@ class LinkFlowControl:
         self._is_backlogged = is_backlogged
         self._round_bytes: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
         """Bytes that this round is going to send."""
-        self._waiting: dict[tuple[NodeId, Channel, bool], dict[GroupId, None]] = {}
+        self._waiting_groups_by_link: dict[tuple[NodeId, Channel, bool], dict[GroupId, None]] = {}
         """The groups that are waiting for each link, in order of arrival. The urgent ones have a list of their own."""
-        self._turns: dict[tuple[NodeId, Channel], bool] = {}
+        self._served_urgency_by_link: dict[tuple[NodeId, Channel], bool] = {}
         """The links that serve a waiting list in this round, and whether it is the urgent one."""
 
     def has_capacity(
@@ -63,10 +63,10 @@ class LinkFlowControl:
         if (
             self._has_room(node, channel, self._round_bytes[node, channel])
             and (size <= SMALL_APPEND_BYTES or not self._is_backlogged(node))
-            and (not self._turns or urgent or not self._turns.get((node, channel)))
+            and (not self._served_urgency_by_link or urgent or not self._served_urgency_by_link.get((node, channel)))
         ):
             return True
-        self._waiting.setdefault((node, channel, urgent), {})[group] = None
+        self._waiting_groups_by_link.setdefault((node, channel, urgent), {})[group] = None
         return False
 
     def fill(self, node: NodeId, channel: Channel, size: int) -> None:
@@ -76,28 +76,32 @@ class LinkFlowControl:
     @property
     def can_resume(self) -> bool:
         """Whether a group waits for a link that has capacity again."""
-        return bool(self._waiting and self._free())
+        return bool(self._waiting_groups_by_link and self._resumable_links())
 
-    def _free(self) -> list[tuple[NodeId, Channel, bool]]:
-        return [key for key in self._waiting if self._has_room(*key[:2], 0) and not self._is_backlogged(key[0])]
+    def _resumable_links(self) -> list[tuple[NodeId, Channel, bool]]:
+        return [
+            key
+            for key in self._waiting_groups_by_link
+            if self._has_room(*key[:2], 0) and not self._is_backlogged(key[0])
+        ]
 
     def begin(self) -> list[GroupId]:
         """Begin a pass over the replicas, and return the waiting Raft groups whose turn it is. The bytes of the
         previous pass are in the send queues by now.
         """
         self._round_bytes.clear()
-        self._turns = {}
-        if not self._waiting:
+        self._served_urgency_by_link = {}
+        if not self._waiting_groups_by_link:
             return []
         groups: list[GroupId] = []
-        for node, channel, urgent in self._free():
-            if self._turns.setdefault((node, channel), urgent) is urgent:
-                waiting = self._waiting.pop((node, channel, urgent))
+        for node, channel, urgent in self._resumable_links():
+            if self._served_urgency_by_link.setdefault((node, channel), urgent) is urgent:
+                waiting = self._waiting_groups_by_link.pop((node, channel, urgent))
                 first = list(islice(waiting, AT_ONCE))
                 for group in first:
                     del waiting[group]
                 if waiting:
-                    self._waiting[node, channel, urgent] = waiting  # behind the link's other list
+                    self._waiting_groups_by_link[node, channel, urgent] = waiting  # behind the link's other list
                 groups += first
         return groups
 
@@ -116,7 +120,7 @@ class ReadOrder:
     max_bytes: int
     reader: ReplicaId | None
     epoch: int
-    """The epoch of the group's ``ReadBack``, which changes when the log is truncated."""
+    """The epoch of the group's ``ReadBackBuffers``, which changes when the log is truncated."""
 
 
 @frozen

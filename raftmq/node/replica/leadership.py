@@ -24,20 +24,20 @@ class Leadership:
         """Whether that notice listed every voter, so that no acknowledgement can add to it."""
         self.rebuilding: set[ReplicaId] = set()
         """The replicas that may start again empty, with this leader's consent (``repair.rebuilder``)."""
-        self._node = replica.node
-        self._last_seen = replica.node.last_index
+        self._raft_node = replica.node
+        self._last_index_seen = replica.node.last_index
         self._applied_seen = LogIndex(0)
 
     @property
     def is_current(self) -> bool:
         """Whether this node still leads in this term. The Raft core may end the term before ``end`` is called."""
-        return not self.group.status.is_halted and self._node.leads(self.term)
+        return not self.group.status.is_halted and self._raft_node.leads(self.term)
 
     def note_new_voters(self) -> None:
         """Recompute whether all voters are in sync, after a membership change."""
         self.all_in_sync = self.announced == self.group.voters()
 
-    def announce(self, members: tuple[ReplicaId, ...]) -> bool:
+    def note_in_sync_members(self, members: tuple[ReplicaId, ...]) -> bool:
         """Record `members` as in sync, and return whether the other nodes have to be notified."""
         if members == self.announced:
             return False
@@ -53,13 +53,13 @@ class Leadership:
         """
         if not self.is_current:
             return
-        if self._node.last_index > self._last_seen:
-            self._last_seen = self._node.last_index
-            self.in_sync.note_appended(now, self._last_seen)
+        if self._raft_node.last_index > self._last_index_seen:
+            self._last_index_seen = self._raft_node.last_index
+            self.in_sync.note_appended(now, self._last_index_seen)
         applied = self.group.machine.applied_index
         if applied > self._applied_seen:
             self._applied_seen = applied
-            self.in_sync.note_committed(now, self._node.commit_index)
+            self.in_sync.note_committed(now, self._raft_node.commit_index)
             self._note_applied(applied, now)
         self._acknowledge(applied, now)
 
@@ -70,16 +70,16 @@ class Leadership:
     def is_settled(self) -> bool:
         """Return whether the leader needs no timer: no request is waiting, and every voter holds the whole log or has
         had enough time to catch up."""
-        node = self._node
-        return self.is_current and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
+        node = self._raft_node
+        return self.is_current and (self.in_sync.is_log_idle or min(node.voter_matches().values()) >= node.last_index)
 
     # -- for leaders that keep requests waiting ----------------------------------------------------------------------
 
-    def has_accumulated(self) -> bool:
+    def has_accumulated_requests(self) -> bool:
         """Return whether requests are waiting to be proposed together."""
         return False
 
-    def flush_due(self, now: Tick, wall_ms: int) -> None:
+    def propose_due_requests(self, now: Tick, wall_ms: int) -> None:
         """Propose the accumulated requests if they have waited long enough. A round begins with this."""
 
     def deadline(self) -> Tick | None:

@@ -19,7 +19,7 @@ from raftmq.errors import (
     PreconditionFailed,
     RaftmqError,
 )
-from raftmq.node.io_interfaces import DiskLevel
+from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
@@ -64,13 +64,13 @@ class LocalReplicas(ReplicaManager):
         """Wait until this node leads an internal Raft group whose state machine has type `kind`. A coordinator's
         background task has no work until then."""
         began = asyncio.Event()
-        self.on_coordinating.append(began.set)
+        self.coordinator_callbacks.append(began.set)
         try:
             while not any(isinstance(replica.machine, kind) for replica in self.led_internal_groups.values()):
                 began.clear()
                 await began.wait()
         finally:
-            self.on_coordinating.remove(began.set)
+            self.coordinator_callbacks.remove(began.set)
 
     def leads(self, group_id: GroupId) -> bool:
         """Return whether this node leads the Raft group. The first entry of its term may still be uncommitted."""
@@ -101,12 +101,12 @@ class LocalReplicas(ReplicaManager):
         notice = self.leaders.get(group_id)
         return () if notice is None else notice.in_sync
 
-    def disk_level_of(self, node: NodeId) -> DiskLevel:
+    def disk_level_of(self, node: NodeId) -> DiskSpaceLevel:
         """Return the last known free-space level of a node's disk."""
         heartbeats = self.heartbeats
         return heartbeats.disk if node == self.me.node else heartbeats.peer(node).disk
 
-    def lateness_of(self, node: NodeId) -> int:
+    def loop_delay_ms_of(self, node: NodeId) -> int:
         """Return the last known event loop delay of a node, in milliseconds."""
         heartbeats = self.heartbeats
         return heartbeats.lateness if node == self.me.node else heartbeats.peer(node).lateness
@@ -138,7 +138,7 @@ class LocalReplicas(ReplicaManager):
         """Replicate a command and return the state machine's result."""
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.begin_command(group_id, draft, partial(complete_future, answer))
-        return await _wait_for(answer, timeout_ms, "the command was appended, but not committed in time")
+        return await _await_with_timeout(answer, timeout_ms, "the command was appended, but not committed in time")
 
     def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
         """Propose a state machine command without waiting for it to commit. ``done`` receives the result or
@@ -154,7 +154,9 @@ class LocalReplicas(ReplicaManager):
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.barriers.barrier(group, self._clock.tick(), partial(complete_future, confirmed))
         self.touch(group_id)
-        if not await _wait_for(confirmed, timeout_ms, "no quorum confirmed the read in time", Outcome.NOT_APPLIED):
+        if not await _await_with_timeout(
+            confirmed, timeout_ms, "no quorum confirmed the read in time", Outcome.NOT_APPLIED
+        ):
             raise NotLeader("leadership was lost before a quorum confirmed the read")
 
     def transfer(self, group_id: GroupId, to: NodeId | None) -> NodeId:
@@ -192,7 +194,9 @@ class LocalReplicas(ReplicaManager):
         return self._clock.wall_ms()
 
 
-async def _wait_for(answer: asyncio.Future[T], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN) -> T:
+async def _await_with_timeout(
+    answer: asyncio.Future[T], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN
+) -> T:
     try:
         async with asyncio.timeout(timeout_ms / 1000):
             return await answer

@@ -13,10 +13,10 @@ from typing import NamedTuple, Protocol
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
 from raftmq.core.raft.types import Entry, EntryKind
-from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
+from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, build_entry, is_chain_hash_valid
 from raftmq.core.records.manifest import Manifest
 from raftmq.core.records.raft_membership_codec import encode_membership
-from raftmq.node.io_interfaces import Anchor
+from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 
 MAX_DRIFT_MS = 60_000
@@ -42,7 +42,7 @@ class LogClock:
     it from the last entry, plus the time that it saw the previous leader lead after that (``LogEnd.start_term``).
 
     *Wall stamp*: Unix time in milliseconds, which never decreases within a log. A term begins with the time that most
-    nodes agree on (``NodeHeartbeats.plausible_wall``), and advances with the elapsed time. If the leader's own clock
+    nodes agree on (``NodeHeartbeats.plausible_wall_ms``), and advances with the elapsed time. If the leader's own clock
     differs from that by more than ``MAX_DRIFT_MS``, the clock is ignored and the event is counted. So one bad clock
     cannot shift retention or schedules by hours, either when it is changed or when its node is elected.
 
@@ -52,22 +52,22 @@ class LogClock:
 
     def __init__(self, now: Tick, wall_ms: int, last_log_tick: int, last_wall_ms: int) -> None:
         self._began = now
-        self._log_tick = last_log_tick
-        self._wall_began = wall_ms
-        self._last_wall = last_wall_ms
+        self._start_log_tick = last_log_tick
+        self._start_wall_ms = wall_ms
+        self._last_wall_ms = last_wall_ms
         self.jumps = 0
         """How often the wall clock was too far off to be trusted."""
 
     def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for an entry created now."""
         elapsed = max(0, now - self._began)
-        expected = self._wall_began + elapsed
+        expected = self._start_wall_ms + elapsed
         if abs(wall_ms - expected) > MAX_DRIFT_MS:
             self.jumps += 1
             wall_ms = expected
-        if wall_ms > self._last_wall:
-            self._last_wall = wall_ms
-        return _new_stamp((self._log_tick + elapsed, self._last_wall))
+        if wall_ms > self._last_wall_ms:
+            self._last_wall_ms = wall_ms
+        return _new_stamp((self._start_log_tick + elapsed, self._last_wall_ms))
 
 
 NOOP_VERSION = 1
@@ -104,30 +104,30 @@ class LogEnd:
     _wall_ms: int
     """The timestamps of the last entry."""
 
-    def __init__(self, anchor: Anchor, last: LogEntry | None) -> None:
+    def __init__(self, anchor: LogAnchor, last: LogEntry | None) -> None:
         self._anchor = anchor
         self.truncate(last)
         self._clock: LogClock | None = None
-        self._earlier_jumps = 0
+        self._earlier_clock_jumps = 0
         self._now = Tick(0)
-        self._stamp_seen: Tick | None = None
+        self._newest_tick_seen_at: Tick | None = None
         """When this process first saw the log's newest log tick. The leader had assigned it by then."""
-        self._term_tick = 0
+        self._term_start_log_tick = 0
         """The log tick at which the last term that this replica led began."""
         self.checkpoints_from: int | None = None
-        """Equal to `_term_tick` if this process may have missed time before that term (``clock_checkpoints``). It is
-        None if the process has led before, or is the log's first leader."""
+        """Equal to `_term_start_log_tick` if this process may have missed time before that term
+        (``clock_checkpoints``). It is None if the process has led before, or is the log's first leader."""
 
     @property
     def clock_jumps(self) -> int:
         """How often the wall clock was not trusted, in all terms that this replica led."""
-        return self._earlier_jumps + (0 if self._clock is None else self._clock.jumps)
+        return self._earlier_clock_jumps + (0 if self._clock is None else self._clock.jumps)
 
     def set_clock(self, now: Tick) -> None:
         """Set the local monotonic time at which the next entries are added to the log."""
         self._now = now
-        if self._stamp_seen is None:
-            self._stamp_seen = now
+        if self._newest_tick_seen_at is None:
+            self._newest_tick_seen_at = now
 
     def start_term(self, now: Tick, wall_ms: int, led_until: Tick | None = None) -> None:
         """Start the clock that timestamps entries in a new term led by this node. The clock is kept after the term
@@ -139,11 +139,15 @@ class LogEnd:
         early, whatever the wall clocks say. The term's first entry carries the result to the other replicas.
         `led_until` is None if nothing is known of a previous leader.
         """
-        self._earlier_jumps = self.clock_jumps
-        idle_ms = 0 if self._stamp_seen is None or led_until is None else max(0, led_until - self._stamp_seen)
-        self._term_tick = self._log_tick + idle_ms
-        self.checkpoints_from = self._term_tick if self._clock is None and self.chain != CHAIN_START else None
-        self._clock = LogClock(now, wall_ms, self._term_tick, self._wall_ms)
+        self._earlier_clock_jumps = self.clock_jumps
+        idle_ms = (
+            0
+            if self._newest_tick_seen_at is None or led_until is None
+            else max(0, led_until - self._newest_tick_seen_at)
+        )
+        self._term_start_log_tick = self._log_tick + idle_ms
+        self.checkpoints_from = self._term_start_log_tick if self._clock is None and self.chain != CHAIN_START else None
+        self._clock = LogClock(now, wall_ms, self._term_start_log_tick, self._wall_ms)
 
     def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for a proposal made now. Only a leader may call this, and it
@@ -155,16 +159,16 @@ class LogEnd:
         """Return the entry in its stored form. Raises CorruptEntry if a leader's entry does not continue this log."""
         payload = entry.payload
         if isinstance(payload, LogEntry):
-            if payload.base_offset != self.offset or not chain_follows(self.chain, payload):
+            if payload.base_offset != self.offset or not is_chain_hash_valid(self.chain, payload):
                 raise CorruptEntry(
                     f"the leader's entry {entry.index} of term {entry.term} does not continue this replica's log: "
                     "one of the two is damaged (the running checksum of the log or the offset differs)"
                 )
             sealed = payload
         else:
-            sealed = self._seal_own(entry)
+            sealed = self._seal_own_entry(entry)
         if sealed.log_tick != self._log_tick or sealed.kind is EntryKind.NOOP:
-            self._stamp_seen = self._now
+            self._newest_tick_seen_at = self._now
         self._continue_from(sealed)
         return sealed
 
@@ -174,20 +178,20 @@ class LogEnd:
         self._log_tick = entry.log_tick
         self._wall_ms = entry.wall_ms
 
-    def _seal_own(self, entry: Entry) -> LogEntry:
+    def _seal_own_entry(self, entry: Entry) -> LogEntry:
         """Convert an entry that this node created to its stored form, with an offset, timestamps and a running
         checksum.
 
         This must work without a leader's clock. A replica that won an election and learned of a newer term in the same
         pass never started one, yet left its term's first entry, which has no timestamps.
         """
-        draft = _draft(entry)
+        draft = _proposal_of(entry)
         # Do not use the clock's newest timestamp. Entries with earlier timestamps may still follow, and timestamps must
         # never decrease.
         log_tick, wall_ms = draft.stamp or (self._log_tick, self._wall_ms)
         if entry.kind is EntryKind.NOOP:
-            log_tick = max(log_tick, self._term_tick)
-        return seal(
+            log_tick = max(log_tick, self._term_start_log_tick)
+        return build_entry(
             previous_chain=self.chain,
             index=entry.index,
             term=entry.term,
@@ -202,7 +206,7 @@ class LogEnd:
             payload_crc=draft.payload_crc,
         )
 
-    def note_trimmed(self, anchor: Anchor) -> None:
+    def note_trimmed(self, anchor: LogAnchor) -> None:
         """Record that old entries were deleted. `anchor` describes the position just before the log's new first
         entry."""
         self._anchor = anchor
@@ -217,7 +221,7 @@ class LogEnd:
             self._log_tick, self._wall_ms = anchor.log_tick, anchor.wall_ms
 
 
-def _draft(entry: Entry) -> Proposal:
+def _proposal_of(entry: Entry) -> Proposal:
     if isinstance(entry.payload, Proposal):
         return entry.payload
     if entry.kind is EntryKind.MEMBERSHIP:
@@ -364,13 +368,13 @@ class EntryCacheBudget:
 
     def note_use(self, replica: CacheOwner) -> None:
         """Mark `replica` as recently active, and evict entries if the total exceeds the limit."""
-        self._note(replica)
+        self._update_cache_size(replica)
         if self.total <= self._limit:
             return
         for _ in range(min(self.STEPS, len(self._cache_sizes))):
             oldest, _ = next(iter(self._cache_sizes.values()))
             oldest.trim_tail(max(0, oldest.tail.bytes - (self.total - self._limit)))
-            self._note(oldest)
+            self._update_cache_size(oldest)
             if self.total <= self._limit:
                 return
 
@@ -383,14 +387,14 @@ class EntryCacheBudget:
             if self.total <= most:
                 return
             group.trim_tail(max(0, group.tail.bytes - (self.total - most)))
-            self._note(group)
+            self._update_cache_size(group)
 
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
         _, held = self._cache_sizes.pop(group_id, (None, 0))
         self.total -= held
 
-    def _note(self, replica: CacheOwner) -> None:
+    def _update_cache_size(self, replica: CacheOwner) -> None:
         group_id = replica.id
         held = replica.tail.bytes
         self.total += held - self._cache_sizes.pop(group_id, (None, 0))[1]
@@ -473,7 +477,7 @@ class Extents:
         self.record_bytes += record_bytes
         self.hidden.add(entry)
         if len(self._extents) > EXTENTS_MAX:
-            self._join()
+            self._merge_to_limit()
 
     def age_ms(self, extent: Extent, wall_ms: int) -> int:
         """Return how long ago the newest record in the range of log entries `extent` was appended or restored.
@@ -510,12 +514,12 @@ class Extents:
             if extent.last_index >= index
         )
 
-    def prepend(self, manifest: Manifest, raft_start: LogIndex, log_start: Offset) -> bool:
+    def prepend_evicted_segments(self, manifest: Manifest, raft_start: LogIndex, log_start: Offset) -> bool:
         """Add the summaries of some evicted segments that are live and not covered yet, and return whether there were
         any. Once there are none, retention and depth limits count both tiers.
         """
         covered_from = min(raft_start, self._extents[0].first_index) if self._extents else raft_start
-        if not (older := manifest.live_before(covered_from, log_start, PREPENDED_MAX)):
+        if not (older := manifest.live_segments_before(covered_from, log_start, PREPENDED_MAX)):
             return False
         self._extents[:0] = [
             Extent(
@@ -527,10 +531,10 @@ class Extents:
         self.size += sum(map(_size_of, older))
         self.record_bytes += sum(map(_record_bytes_of, older))
         self.hidden.prepend([hidden for extent in older for hidden in extent.hidden])
-        self._join()
+        self._merge_to_limit()
         return True
 
-    def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
+    def deletable_count(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
         """Return how many of the oldest ranges of log entries may be deleted from disk. `gone` is the number of ranges
         that this replica no longer needs; some of those are kept for followers that are behind.
 
@@ -545,7 +549,7 @@ class Extents:
             gone -= 1
         return gone
 
-    def _join(self) -> None:
+    def _merge_to_limit(self) -> None:
         """Bound the memory used by the size summaries of log ranges, by merging small adjacent ones. Summaries of older
         entries may cover more than those of recent ones.
 

@@ -13,7 +13,7 @@ from itertools import chain
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
-from raftmq.core.records.log_entry import LogEntry, chain_follows
+from raftmq.core.records.log_entry import LogEntry, is_chain_hash_valid
 from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import log_summary_pb2
 from raftmq.node.io_interfaces import LogRowKind, PutState, ReplicaRow, StorageError, StoreReader
@@ -86,10 +86,10 @@ def read_log(
         entries = scan_headers(row.generation, index)
         last = next(entries, None)
         if last is not None and (last.term, last.next_offset) == (terms[-1][0], extents[-1].next_offset):
-            return LogSummary(terms, extents, _add(entries, terms, extents, applied) or last, index)
+            return LogSummary(terms, extents, _extend_summary(entries, terms, extents, applied) or last, index)
     terms = []
     extents = Extents()
-    return LogSummary(terms, extents, _add(_scan_whole_log(scan_headers, row), terms, extents, applied))
+    return LogSummary(terms, extents, _extend_summary(_scan_whole_log(scan_headers, row), terms, extents, applied))
 
 
 def _scan_whole_log(scan_headers: ScanHeaders, row: ReplicaRow) -> Iterator[LogEntry]:
@@ -97,14 +97,16 @@ def _scan_whole_log(scan_headers: ScanHeaders, row: ReplicaRow) -> Iterator[LogE
     entries = scan_headers(row.generation, row.raft_start)
     if (first := next(entries, None)) is None:
         return entries
-    if not chain_follows(row.anchor.chain, first):
+    if not is_chain_hash_valid(row.anchor.chain, first):
         raise StorageError(
             f"Raft group {row.group}: the log's running checksum does not match at log index {first.index}"
         )
     return chain((first,), entries)
 
 
-def _add(entries: Iterable[LogEntry], terms: TermRuns, extents: Extents, applied: LogIndex) -> LogEntry | None:
+def _extend_summary(
+    entries: Iterable[LogEntry], terms: TermRuns, extents: Extents, applied: LogIndex
+) -> LogEntry | None:
     """Extend `terms` and `extents` by `entries`, and return the last of them."""
     last = None
     for last in entries:
@@ -123,7 +125,7 @@ def _load_stored_summary(store: StoreReader, row: ReplicaRow, applied: LogIndex)
     try:
         message = parse_strictly(log_summary_pb2.LogSummary, value)
         terms = [(Term(term), LogIndex(first)) for term, first in zip(message.terms, message.term_starts, strict=True)]
-        extents = Extents(_extents(message), HiddenOffsets.from_summary(message))
+        extents = Extents(_decode_extents(message), HiddenOffsets.from_summary(message))
     except ValueError:
         return None
     trimmed = [term for term, first in terms if first <= row.raft_start]
@@ -134,7 +136,7 @@ def _load_stored_summary(store: StoreReader, row: ReplicaRow, applied: LogIndex)
     return [(trimmed[-1], row.raft_start), *terms[len(trimmed) :]], extents
 
 
-def _extents(message: log_summary_pb2.LogSummary) -> Iterator[Extent]:
+def _decode_extents(message: log_summary_pb2.LogSummary) -> Iterator[Extent]:
     index = LogIndex(message.first_index)
     offset = Offset(message.first_offset)
     measures = (message.sizes, message.record_bytes, message.first_wall_ms, message.last_wall_ms)

@@ -20,7 +20,7 @@ from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.node.io_interfaces import (
     Channel,
     Clock,
-    DiskLevel,
+    DiskSpaceLevel,
     DropReplica,
     Frame,
     GroupMessage,
@@ -28,7 +28,7 @@ from raftmq.node.io_interfaces import (
     NodeHeartbeat,
     PeerInfo,
     PutEntries,
-    PutNode,
+    PutNodeValue,
     PutReplica,
     ReplicaRow,
     SegmentDamaged,
@@ -42,7 +42,7 @@ from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, SenderStatus
-from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
+from raftmq.node.replica.liveness.leader_tracking import ElectionLimiter, LeaderTable, ReadBarriers, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
 from raftmq.node.replica.log import EntryCacheBudget
@@ -72,11 +72,11 @@ class Worklist:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
-        self._waiting: dict[GroupId, None] = {}
+        self._waiting_groups: dict[GroupId, None] = {}
 
     def add(self, group_id: GroupId) -> None:
         """Schedule a Raft group for processing."""
-        self._waiting[group_id] = None
+        self._waiting_groups[group_id] = None
         self._wake()
 
     def extend(self, group_ids: Iterable[GroupId]) -> None:
@@ -85,19 +85,19 @@ class Worklist:
 
     def discard(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
-        self._waiting.pop(group_id, None)
+        self._waiting_groups.pop(group_id, None)
 
     def take(self) -> list[GroupId]:
         """Return the Raft groups to process in this pass of the replica manager, sorted by id. The others stay for the
         next pass.
         """
-        if len(self._waiting) <= AT_ONCE:
-            waiting = self._waiting
-            self._waiting = {}
+        if len(self._waiting_groups) <= AT_ONCE:
+            waiting = self._waiting_groups
+            self._waiting_groups = {}
             return sorted(waiting)
-        first = list(islice(self._waiting, AT_ONCE))
+        first = list(islice(self._waiting_groups, AT_ONCE))
         for group_id in first:
-            del self._waiting[group_id]
+            del self._waiting_groups[group_id]
         self._wake()
         return sorted(first)
 
@@ -125,7 +125,7 @@ class ReplicaManager:
         when ``next_deadline`` may have become earlier between those calls.
         """
         self.me = me
-        self.barriers = Barriers()
+        self.barriers = ReadBarriers()
         self.heartbeats = NodeHeartbeats(
             self._local_term,
             downgrade_window_ms=settings.downgrade_window_ms,
@@ -138,41 +138,43 @@ class ReplicaManager:
         self._settings = settings
         self._store = store
         self._transport = transport
-        self._links = LinkFlowControl(transport.has_room, self._is_backlogged)
+        self._link_flow_control = LinkFlowControl(transport.has_room, self._is_backlogged)
         self.write_backlog = WriteBacklog()
         self._clock = clock
         self._rng = rng
         self._wake = wake
         self.events = events
-        self._rearm = rearm
+        self._rearm_timer = rearm
         self._application = application
         self.create_machine: Callable[[GroupId, TopicKind], StateMachine] = application.create_machine
-        self._leading = LeaderTable(
+        self._leader_table = LeaderTable(
             me.node, clock, self.heartbeats, self.barriers, events, application, settings.replica_lag_max
         )
-        self.probation = self._leading.probation
-        self.leaders: dict[GroupId, LeaderNotice] = self._leading.known
+        self.probation = self._leader_table.probation
+        self.leaders: dict[GroupId, LeaderNotice] = self._leader_table.known
         """The newest leader announcement that this node has received for each Raft group."""
-        self._hosted: dict[GroupId, Replica] = {}
-        self.group: Callable[[GroupId], Replica | None] = self._hosted.get
+        self._hosted_replicas: dict[GroupId, Replica] = {}
+        self.group: Callable[[GroupId], Replica | None] = self._hosted_replicas.get
         """Looks up this node's replica of a Raft group. Each record needs that ten times, so it is not a method."""
         self._dirty = Worklist(wake)
-        self._touch = self._dirty.add
+        self._mark_dirty = self._dirty.add
         self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats, me)
-        self._deadlines = ReplicaTimers(
-            self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.adaptive_timeout
+        self._replica_timers = ReplicaTimers(
+            self._hosted_replicas, self.heartbeats, clock, self._mark_dirty, settings.raft, self.adaptive_timeout
         )
-        self._watched: set[GroupId] = set()
-        self._written_to: set[GroupId] = set()
+        self._in_sync_recheck_groups: set[GroupId] = set()
+        self._recently_written_groups: set[GroupId] = set()
         """Groups that have had a round since ``unwritten_replicas`` last found all their entries on disk."""
-        self._early = EarlyMessages()
-        self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
-        self.flusher = StateFlusher(self._hosted, clock.tick(), settings)
+        self._early_messages = EarlyMessages()
+        self.elections = ElectionLimiter(
+            self._hosted_replicas, self.heartbeats, lambda: self.adaptive_timeout.timeout_for_leader(None)
+        )
+        self.flusher = StateFlusher(self._hosted_replicas, clock.tick(), settings)
         self.tails = EntryCacheBudget(settings.tail_bytes)
-        self._outbox = RoundOutput(1, self._links)
+        self._outbox = RoundOutput(1, self._link_flow_control)
         """The next round, with the writes queued for it. They stay in order, because each row is derived from the one
         before."""
-        self._unreported: deque[Round] = deque()
+        self._rounds_in_flight: deque[Round] = deque()
         """The rounds that were handed to the driver and are not reported as persisted yet."""
         rows = store.replicas()
         self._next_generation = next_generation(rows)
@@ -189,44 +191,48 @@ class ReplicaManager:
     @property
     def groups(self) -> dict[GroupId, Replica]:
         """Every replica on this node, by Raft group."""
-        return dict(sorted(self._hosted.items()))
+        return dict(sorted(self._hosted_replicas.items()))
 
     @property
     def newest_term(self) -> Term:
         """The highest term of any replica on this disk, including removed replicas."""
-        return max([self.tombstones.newest_term, *(group.newest_term for group in self._hosted.values())])
+        return max([self.tombstones.newest_term, *(group.newest_term for group in self._hosted_replicas.values())])
 
     @property
     def led_replicas(self) -> Mapping[GroupId, Replica]:
         """The replicas that this node leads, in no particular order. Background tasks use it to skip followers."""
-        return self._leading.led
+        return self._leader_table.led
 
     @property
     def led_internal_groups(self) -> Mapping[GroupId, Replica]:
         """The internal Raft groups that this node leads. User partitions, of which there may be thousands, are
         excluded."""
-        return self._leading.coordinated
+        return self._leader_table.coordinated
 
     @property
-    def on_coordinating(self) -> list[Callable[[], None]]:
+    def coordinator_callbacks(self) -> list[Callable[[], None]]:
         """Callbacks that run whenever this node becomes the leader of an internal Raft group."""
-        return self._leading.on_coordinating
+        return self._leader_table.on_coordinating
 
     @property
     def leader_change_count(self) -> int:
         """A counter that changes whenever a new leader or in-sync set of any Raft group becomes known."""
-        return self._leading.news
+        return self._leader_table.news
 
     def unwritten_replicas(self) -> list[Replica]:
         """Return the replicas that this node leads and that have entries which are not yet on its disk."""
-        led = (group for group_id in sorted(self._written_to) if (group := self._leading.led.get(group_id)))
+        led = (
+            group
+            for group_id in sorted(self._recently_written_groups)
+            if (group := self._leader_table.led.get(group_id))
+        )
         behind = [group for group in led if group.node.persisted_index != group.node.last_index]
-        self._written_to = {group.id for group in behind}
+        self._recently_written_groups = {group.id for group in behind}
         return behind
 
     def leadership(self, group_id: GroupId) -> Leadership | None:
         """Return the leader state of a Raft group, or None if this node does not lead it."""
-        return group.leadership if (group := self._hosted.get(group_id)) else None
+        return group.leadership if (group := self._hosted_replicas.get(group_id)) else None
 
     def create(
         self, group_id: GroupId, membership: Membership, eager: bool, is_new: bool = False,
@@ -237,15 +243,15 @@ class ReplicaManager:
         ``eager`` marks the preferred leader. ``is_new`` means that this disk has certainly never held a replica of the
         group. Otherwise it may have, if it has lost rows.
         """
-        assert group_id not in self._hosted, f"group {group_id} has a replica here already"
+        assert group_id not in self._hosted_replicas, f"group {group_id} has a replica here already"
         lost = None if is_new else self._store.identity.lost
         row = fresh_row(group_id, self.new_generation(), membership, lost, self.tombstones.term(group_id), kind)
         self.write([PutReplica(row)], must_sync=True)
         group = self._open(row, is_new=True)
         if eager:
             self.elections.add(group_id, self._clock.tick())
-        for message in self._early.take(group_id):
-            self._step(group_id, message, self._clock.tick())
+        for message in self._early_messages.take(group_id):
+            self._deliver_raft_message(group_id, message, self._clock.tick())
         return group
 
     def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
@@ -269,16 +275,16 @@ class ReplicaManager:
         self._open(row)
 
     def _remove(self, group_id: GroupId) -> Replica:
-        group = self._hosted.pop(group_id)
-        self._leading.end(group)
+        group = self._hosted_replicas.pop(group_id)
+        self._leader_table.end(group)
         group.halt("the replica was removed from this node")
         self.elections.forget(group_id)
-        for groups in (self._dirty, self._watched, self._written_to):
+        for groups in (self._dirty, self._in_sync_recheck_groups, self._recently_written_groups):
             groups.discard(group_id)
         self.flusher.forget(group_id)
         self.tails.forget(group_id)
         self._application.remove_replica(group_id)
-        self._deadlines.forget(group_id)
+        self._replica_timers.forget(group_id)
         self.heartbeats.on_term_changed(group_id)
         self.installer.on_replica_dropped(group_id)
         return group
@@ -293,24 +299,24 @@ class ReplicaManager:
         now = self._clock.tick()
         opening = ReplicaOpener(self, self._store, settings, rng, now, is_starting)
         group = opening.create(row) if is_new else opening.open(row)
-        self._hosted[group.id] = group
+        self._hosted_replicas[group.id] = group
         self._application.add_replica(group)
         if group.status.is_halted:
-            self._leading.on_role_changed(group)
+            self._leader_table.on_role_changed(group)
         self.heartbeats.on_term_changed(group.id)
-        self._touch(group.id)
+        self._mark_dirty(group.id)
         return group
 
     def _local_term(self, group_id: GroupId) -> Term | None:
-        group = self._hosted.get(group_id)
+        group = self._hosted_replicas.get(group_id)
         return None if group is None or group.status.is_halted else group.node.term
 
     # -- one pass --------------------------------------------------------------------------------------------------
 
     def touch(self, group_id: GroupId) -> None:
         """Schedule a Raft group for the replica manager's next processing pass."""
-        if group_id in self._hosted:
-            self._touch(group_id)
+        if group_id in self._hosted_replicas:
+            self._mark_dirty(group_id)
 
     def write(
         self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
@@ -333,9 +339,9 @@ class ReplicaManager:
 
     def queued_ops(self) -> list[WriteOp]:
         """Return, in order, the writes that may not have reached the store yet. Do not call this during a round."""
-        return [op for made in (*self._unreported, self._outbox.round) for op in made.ops]
+        return [op for made in (*self._rounds_in_flight, self._outbox.round) for op in made.ops]
 
-    def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
+    def write_node_value(self, row: PutNodeValue, durable: Callable[[], None]) -> None:
         """Add a key and value that belong to the node, not to a replica, to the next disk write. ``durable`` is called
         once the write is synced.
         """
@@ -349,32 +355,32 @@ class ReplicaManager:
         """
         now = self._clock.tick()
         outbox = self._outbox
-        links = self._links
+        links = self._link_flow_control
         made = outbox.round
         self._outbox = RoundOutput(made.number + 1, links)
         if waited := self.elections.start_delayed_elections(now) + links.begin():
             self._dirty.extend(waited)
-        scheduled = filter(None, map(self._hosted.get, self._dirty.take()))
+        scheduled = filter(None, map(self._hosted_replicas.get, self._dirty.take()))
         advanced = [(group, group.advance(now, outbox)) for group in scheduled]
         outbox.send_frames(self._transport)
         for group, may_have_applied in advanced:
-            if self._hosted.get(group.id) is not group:
+            if self._hosted_replicas.get(group.id) is not group:
                 continue  # a callback of another replica has removed it
             if may_have_applied:
                 self.on_progress(group)
             elif group.leadership is not None:  # an append alone concerns only producers and read barriers
                 self._on_leader_progress(group)
                 self.barriers.on_progress(group)
-            self._written_to.add(group.id)
+            self._recently_written_groups.add(group.id)
             self.tails.note_use(group)
-            self._deadlines.reschedule(group)
-        if self._leading.untold:
-            notices = self._leading.take_notices()
+            self._replica_timers.reschedule(group)
+        if self._leader_table.untold:
+            notices = self._leader_table.take_announcements()
             for node in self.heartbeats.nodes:
                 self._transport.send(node, Channel.RAFT, notices)
         if made.is_empty:
             return None, outbox.reads
-        self._unreported.append(made)
+        self._rounds_in_flight.append(made)
         self.write_backlog.size += made.entry_bytes
         return made, outbox.reads
 
@@ -382,33 +388,35 @@ class ReplicaManager:
         """Report that the batch of disk writes `done` and all earlier ones are on disk, and synced if they had to be.
         This sends the Raft replies that waited for them.
         """
-        unreported = self._unreported
+        unreported = self._rounds_in_flight
         while unreported and unreported[0].number <= done.number:
             self.write_backlog.size -= unreported.popleft().entry_bytes
         generations: dict[GroupId, Generation] = {}
         replicas: list[Replica] = []
         for mark in done.marks:
             generations[mark.group] = mark.generation
-            replica = self._hosted.get(mark.group)
+            replica = self._hosted_replicas.get(mark.group)
             if replica is not None and replica.generation == mark.generation:
                 replica.on_persisted(mark.term, mark.index)
                 replicas.append(replica)
         if done.after:
-            self._respond(done.after, generations)
+            self._send_after_sync(done.after, generations)
         for replica in replicas:
             self._after_event(replica)
         for group_id, generation in done.installed:
-            if (replica := self._hosted.get(group_id)) is not None and replica.row.generation == generation:
+            if (replica := self._hosted_replicas.get(group_id)) is not None and replica.row.generation == generation:
                 replica.on_snapshot_installed()
-                self._touch(group_id)
+                self._mark_dirty(group_id)
         for written in done.written:
             written()
 
-    def _respond(self, held: list[tuple[NodeId, GroupMessage]], generations: Mapping[GroupId, Generation]) -> None:
+    def _send_after_sync(
+        self, held: list[tuple[NodeId, GroupMessage]], generations: Mapping[GroupId, Generation]
+    ) -> None:
         """Send the messages that waited for a sync, in one frame per node."""
         responses: dict[NodeId, list[GroupMessage]] = {}
         for node, message in held:
-            replica = self._hosted.get(message.group)
+            replica = self._hosted_replicas.get(message.group)
             # A replica that was dropped and recreated must not send the responses of its predecessor.
             if (
                 replica is not None
@@ -421,21 +429,21 @@ class ReplicaManager:
 
     def read_done(self, result: ReadResult) -> None:
         """Pass log entries that were read from disk to the replica that requested them."""
-        if (group := self._hosted.get(result.order.group)) and group.generation == result.order.generation:
+        if (group := self._hosted_replicas.get(result.order.group)) and group.generation == result.order.generation:
             group.read_done(result.order, result.entries)
-            self._touch(result.order.group)
+            self._mark_dirty(result.order.group)
 
     def read_failed(self, order: ReadOrder, error: StorageError) -> bool:
         """Report that a disk read of a replica's log entries failed, and return whether that shows damage."""
-        if (group := self._hosted.get(order.group)) is None or group.generation != order.generation:
+        if (group := self._hosted_replicas.get(order.group)) is None or group.generation != order.generation:
             return False
-        self._touch(order.group)
+        self._mark_dirty(order.group)
         return group.read_failed(order, error)
 
     def on_damage_found(self, replica: Replica, damage: StorageError | str) -> None:
         """Have the replica repaired. Unless `damage` names a segment file, the read must have failed twice."""
         if isinstance(damage, SegmentDamaged):
-            self.damage.in_file(replica.id, damage)
+            self.damage.note_file_damage(replica.id, damage)
         else:
             self.damage.note_unlocated_damage(replica, str(damage))
 
@@ -448,14 +456,14 @@ class ReplicaManager:
             row.generation == generation
             and (index is None or index >= row.raft_start)
             and (offset is None or offset >= row.anchor.offset)
-            for row in (replica.row for replica in self._hosted.values())
+            for row in (replica.row for replica in self._hosted_replicas.values())
         )
 
     # -- time ------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> Tick:
         """Return when ``tick`` must be called next."""
-        return self._deadlines.nearest(
+        return self._replica_timers.earliest_deadline(
             min(self.adaptive_timeout.next_beat, self.flusher.next_flush, self._application.next_deadline())
         )
 
@@ -465,13 +473,13 @@ class ReplicaManager:
         is_beat = self.adaptive_timeout.heartbeats_due(
             now
         )  # first, so that a late node does not think its peers silent
-        self._deadlines.tick(now)
+        self._replica_timers.tick(now)
         if is_beat:
             self._send_heartbeats(now)
         if ops := self.flusher.flush(now):
             self.write(ops)
         self.installer.sweep()
-        self._dirty.extend(self._application.propose_due(now, self._clock.wall_ms()))
+        self._dirty.extend(self._application.propose_due_commands(now, self._clock.wall_ms()))
 
     def _send_heartbeats(self, now: Tick) -> None:
         wall_ms = self._clock.wall_ms()
@@ -479,24 +487,24 @@ class ReplicaManager:
         for node in self.heartbeats.nodes:
             beat = None
             ack = self.heartbeats.deferred_ack(node)
-            if self.adaptive_timeout.may_beat(node, now):
+            if self.adaptive_timeout.may_send_heartbeat(node, now):
                 beat = self.heartbeats.build_heartbeat(node, wall_ms)
                 self.adaptive_timeout.note_heartbeat_sent(node, beat.sequence, now)
             if beat is not None or ack is not None:
                 self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
-        self._review_peers(now)
-        self._deadlines.wake_silent(now)
-        self._early.expire()
-        for group_id in sorted(self._watched):
-            group = self._hosted[group_id]
+        self._handle_overdue_peers(now)
+        self._replica_timers.wake_groups_of_silent_nodes(now)
+        self._early_messages.expire()
+        for group_id in sorted(self._in_sync_recheck_groups):
+            group = self._hosted_replicas[group_id]
             if group.leadership is None or group.leadership.is_settled():
-                self._watched.discard(group_id)
-            self._refresh(group, now)
+                self._in_sync_recheck_groups.discard(group_id)
+            self._recheck_group_in_sync(group, now)
         self._dirty.extend(self.elections.retry_first_elections(now))
-        if self._links.can_resume:  # nothing else may trigger a round
+        if self._link_flow_control.can_resume:  # nothing else may trigger a round
             self._wake()
 
-    def _review_peers(self, now: Tick) -> None:
+    def _handle_overdue_peers(self, now: Tick) -> None:
         """Act on the peers whose acknowledgements of heartbeats are overdue."""
         silent = []
         for node in self.adaptive_timeout.overdue_nodes():
@@ -520,9 +528,9 @@ class ReplicaManager:
         if sorted(peers) == self.heartbeats.nodes:
             return
         self.heartbeats.set_peers(peers)
-        self.probation.forget_removed()
-        for group in self._hosted.values():
-            self._leading.add_to_heartbeats(group)  # a new node does not know yet what this node leads
+        self.probation.forget_removed_nodes()
+        for group in self._hosted_replicas.values():
+            self._leader_table.add_to_heartbeats(group)  # a new node does not know yet what this node leads
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         now = self._clock.tick()
@@ -531,49 +539,55 @@ class ReplicaManager:
                 # A notice is sent only once, and stays true of its term. Its sender may be a member that this node
                 # does not know yet, or one that a firewall has made look dead.
                 for notice in frame.notices:
-                    self._leading.store_announcement(notice)
+                    self._leader_table.store_announcement(notice)
                 return
-            self.probation.note_process(peer.node, now)
-            self._forget(peer.node, now, is_new_process=True)
+            self.probation.note_new_process(peer.node, now)
+            self._reset_peer_progress(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:
             self._on_heartbeat(peer, frame.heartbeat, now)
         if frame.heartbeat_ack is not None:
             self.adaptive_timeout.note_heartbeat_acked(peer.node, frame.heartbeat_ack.sequence, now)
             for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
-                self._step(group_id, HeartbeatReply(ReplicaId(peer.node, peer.store), self.me, term), now)
+                self._deliver_raft_message(
+                    group_id, HeartbeatReply(ReplicaId(peer.node, peer.store), self.me, term), now
+                )
         for addressed in frame.messages:
             if addressed.message.source != (peer.node, peer.store):
                 continue
-            if addressed.group in self._hosted:
-                self._step(addressed.group, addressed.message, now)
+            if addressed.group in self._hosted_replicas:
+                self._deliver_raft_message(addressed.group, addressed.message, now)
             else:
-                self._early.keep(addressed.group, addressed.message)
+                self._early_messages.keep(addressed.group, addressed.message)
         for notice in frame.notices:
-            self._leading.store_announcement(notice)
+            self._leader_table.store_announcement(notice)
 
     def _on_heartbeat(self, peer: PeerInfo, heartbeat: NodeHeartbeat, now: Tick) -> None:
         sender = self.heartbeats.peer(peer.node)
         before = sender.disk, sender.is_leaving
         ack, new_terms = self.heartbeats.on_heartbeat(peer, heartbeat)
-        for group_id, term in new_terms + self.elections.still_led_by(peer.node, heartbeat.led_version):
-            self._step(group_id, Heartbeat(ReplicaId(peer.node, peer.store), self.me, term, LogIndex(0)), now)
+        for group_id, term in new_terms + self.elections.cancel_elections_led_by(peer.node, heartbeat.led_version):
+            self._deliver_raft_message(
+                group_id, Heartbeat(ReplicaId(peer.node, peer.store), self.me, term, LogIndex(0)), now
+            )
         if not self.heartbeats.defer_ack(peer, heartbeat, ack):
             self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
         if (sender.disk, sender.is_leaving) != before:  # this affects whether its replicas are in sync
-            self._watched.update(self._leading.led)
-            self._dirty.extend(self._leading.led)
-            for group_id in sorted(self._leading.led):
-                self._refresh(self._hosted[group_id], now)
+            self._in_sync_recheck_groups.update(self._leader_table.led)
+            self._dirty.extend(self._leader_table.led)
+            for group_id in sorted(self._leader_table.led):
+                self._recheck_group_in_sync(self._hosted_replicas[group_id], now)
 
-    def _step(self, group_id: GroupId, message: Message, now: Tick) -> None:
-        group = self._hosted.get(group_id)
+    def _deliver_raft_message(self, group_id: GroupId, message: Message, now: Tick) -> None:
+        group = self._hosted_replicas.get(group_id)
         backlog = self.write_backlog
-        if (backlog.size > backlog.full_bytes or self.heartbeats.disk is DiskLevel.FULL) and carries_records(message):
+        if (backlog.size > backlog.full_bytes or self.heartbeats.disk is DiskSpaceLevel.FULL) and carries_records(
+            message
+        ):
             return
         if group is not None:
             group.step(message, now)
             if group.leadership is None:
-                self._touch(group_id)  # even a rejected vote may have brought its deadline forward
+                self._mark_dirty(group_id)  # even a rejected vote may have brought its deadline forward
             else:
                 self._after_event(group)
 
@@ -589,25 +603,25 @@ class ReplicaManager:
             if replica.apply_committed(self._outbox):
                 self._after_apply(replica)
             elif not replica.node.has_ready():
-                self._leading.on_progress(replica)
-            if self._leading.untold:
+                self._leader_table.on_progress(replica)
+            if self._leader_table.untold:
                 self._wake()
         elif replica.apply_committed(self._outbox):
             self.on_progress(replica)
-        if replica.needs_round or self.elections.has_waiting:
-            self._touch(replica.id)
+        if replica.needs_round or self.elections.has_delayed_elections:
+            self._mark_dirty(replica.id)
 
     def _after_apply(self, replica: Replica) -> None:
         """Follow up after a leader has applied entries: report the progress, and then either schedule the next append
         or update the entry cache and the timers.
         """
         self.on_progress(replica)
-        if replica.leadership is not None and replica.leadership.has_accumulated():
-            self._touch(replica.id)  # the next shared entry has waited for this commit
+        if replica.leadership is not None and replica.leadership.has_accumulated_requests():
+            self._mark_dirty(replica.id)  # the next shared entry has waited for this commit
             return
         self.tails.note_use(replica)
-        self._deadlines.reschedule(replica)
-        self._rearm()
+        self._replica_timers.reschedule(replica)
+        self._rearm_timer()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
         """Handle a new stream to `node`. Earlier frames may have been lost, so the peer may be unaware of which Raft
@@ -616,35 +630,35 @@ class ReplicaManager:
         self.heartbeats.note_connected(node)
         if channel is Channel.RAFT:
             self.adaptive_timeout.note_connected(node)
-        self._forget(node, self._clock.tick(), is_new_process=False)
-        if channel is Channel.RAFT and (notices := self._leading.own_announcements()) is not None:
+        self._reset_peer_progress(node, self._clock.tick(), is_new_process=False)
+        if channel is Channel.RAFT and (notices := self._leader_table.own_announcements()) is not None:
             self._transport.send(node, Channel.RAFT, notices)
 
-    def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
+    def _reset_peer_progress(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
         """Probe every replica on `node` again, because what was sent to it may not have arrived."""
-        self._early.clear()
-        for group_id, group in self._hosted.items():
+        self._early_messages.clear()
+        for group_id, group in self._hosted_replicas.items():
             members = [member for member in group.node.membership.all if member.node == node]
             for member in sorted(members):
-                group.forget_member(member, is_new_process)
+                group.reset_member_progress(member, is_new_process)
                 if group.is_leader:  # a follower has nothing to send again
-                    self._refresh(group, now)
-                    self._touch(group_id)
+                    self._recheck_group_in_sync(group, now)
+                    self._mark_dirty(group_id)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
         """Handle proof that a peer process is dead, so that its followers need not wait for an election timeout."""
         now = self._clock.tick()
         if not self.heartbeats.note_process_dead(node, boot, now):
             return
-        self._early.clear()
-        for group_id, group in sorted(self._hosted.items()):
+        self._early_messages.clear()
+        for group_id, group in sorted(self._hosted_replicas.items()):
             leader = group.node.leader
             if leader is not None and leader.node == node:
                 group.node.on_leader_lost(now, group_id)
-                self._touch(group_id)
+                self._mark_dirty(group_id)
             elif group.leadership is not None:
-                self._refresh(group, now)
-                self._touch(group_id)
+                self._recheck_group_in_sync(group, now)
+                self._mark_dirty(group_id)
 
     # -- leadership ------------------------------------------------------------------------------------------------
 
@@ -652,27 +666,27 @@ class ReplicaManager:
         """Handle a replica's change of role, term or leader, or its halt. This runs before any resulting message is
         sent."""
         self.elections.on_role_changed(replica)
-        if self._hosted.get(replica.id) is replica:
-            self._deadlines.forget(replica.id)  # the round that follows schedules the timer of the new role
-            if self._leading.on_role_changed(replica):
-                self._watched.add(replica.id)
+        if self._hosted_replicas.get(replica.id) is replica:
+            self._replica_timers.forget(replica.id)  # the round that follows schedules the timer of the new role
+            if self._leader_table.on_role_changed(replica):
+                self._in_sync_recheck_groups.add(replica.id)
             self.events.on_group_progressed(replica)
 
     def on_history_conflict(self, replica: Replica, conflict: str) -> None:
         self.events.on_history_conflict(replica, conflict)
 
-    def log_compacted(self, replica: Replica) -> None:
+    def on_log_compacted(self, replica: Replica) -> None:
         self.events.on_group_progressed(replica)
 
-    def snapshot_needed(self, replica: Replica) -> None:
+    def on_snapshot_needed(self, replica: Replica) -> None:
         self.installer.request_fetch(replica)
 
-    def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None:
+    def on_read_index(self, replica: Replica, number: int, index: LogIndex | None) -> None:
         self.barriers.on_read_index(replica, number, index)
 
     def on_progress(self, replica: Replica) -> None:
         """Handle entries of `replica` that were persisted, committed, applied or acknowledged."""
-        if self._hosted.get(replica.id) is not replica:
+        if self._hosted_replicas.get(replica.id) is not replica:
             return
         if replica.leadership is not None:
             self._on_leader_progress(replica)
@@ -684,9 +698,13 @@ class ReplicaManager:
 
     def _on_leader_progress(self, replica: Replica) -> None:
         """Acknowledge the producers that can be, and watch the in-sync set for as long as a follower is behind."""
-        self._leading.on_progress(replica)
-        if replica.id not in self._watched and replica.leadership is not None and not replica.leadership.is_settled():
-            self._watched.add(replica.id)
+        self._leader_table.on_progress(replica)
+        if (
+            replica.id not in self._in_sync_recheck_groups
+            and replica.leadership is not None
+            and not replica.leadership.is_settled()
+        ):
+            self._in_sync_recheck_groups.add(replica.id)
 
     def campaign_allowed(self, replica: Replica) -> bool:
         """Return whether `replica` may request votes now. If not, its election is delayed, for example because too many
@@ -696,35 +714,35 @@ class ReplicaManager:
 
     def wall_ms(self, now: Tick) -> int:
         """Return the wall time for new entries and terms: this node's, unless most nodes disagree with it."""
-        return self.heartbeats.plausible_wall(now, self._clock.wall_ms())
+        return self.heartbeats.plausible_wall_ms(now, self._clock.wall_ms())
 
-    def before_pauses(self, contact: Tick) -> Tick:
-        return self.adaptive_timeout.pauses.subtract_from(contact)
+    def unshifted_contact_time(self, contact: Tick) -> Tick:
+        return self.adaptive_timeout.pauses.unshifted_contact_time(contact)
 
     def paused_s(self, within_s: float) -> float:
         """Return for how long this node has not run within the last `within_s` seconds."""
         since = Tick(self._clock.tick() - round(1000 * within_s))
         return self.adaptive_timeout.paused_ms(since, self._clock.tick()) / 1000
 
-    def takes_records(self, node: NodeId) -> bool:
+    def has_space_for_records(self, node: NodeId) -> bool:
         """Return whether the disk of `node` has space for records, as far as is known."""
-        return self.heartbeats.peer(node).disk is not DiskLevel.FULL
+        return self.heartbeats.peer(node).disk is not DiskSpaceLevel.FULL
 
-    def is_gone(self, member: ReplicaId, now: Tick, for_ms: int) -> bool:
+    def is_dead_or_silent(self, member: ReplicaId, now: Tick, for_ms: int) -> bool:
         """Return whether the process of `member` is dead, or has been silent for `for_ms`."""
-        return self.heartbeats.is_gone(member, now, for_ms)
+        return self.heartbeats.is_dead_or_silent(member, now, for_ms)
 
     def _is_backlogged(self, node: NodeId) -> bool:
         return self.heartbeats.peer(node).is_backlogged
 
     def recheck_in_sync(self) -> None:
         """Have the next heartbeat recheck the in-sync sets of all Raft groups that this node leads."""
-        self._watched.update(self._leading.led)
+        self._in_sync_recheck_groups.update(self._leader_table.led)
 
-    def _refresh(self, replica: Replica, now: Tick) -> None:
+    def _recheck_group_in_sync(self, replica: Replica, now: Tick) -> None:
         """Recheck the in-sync set of a Raft group that this node leads."""
-        self._leading.tick(replica, now)
-        if self._leading.untold:
+        self._leader_table.tick(replica, now)
+        if self._leader_table.untold:
             self._wake()
 
     def has_lost(self, node: NodeId, for_ms: int) -> bool:

@@ -66,7 +66,7 @@ def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Con
         raise NotLeader("this node is not the leader of the Raft group")
     status = group.node.status()
     match = {member: group.node.match_index(member) for member in sorted(status.membership.all)}
-    floor = leadership.in_sync.floor(now)
+    floor = leadership.in_sync.required_index(now)
     return Configuration(
         status.membership,
         status.membership_index,

@@ -18,23 +18,23 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import HardState, InitialState, Membership
-from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentSummary
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.io_interfaces import Anchor, DropReplica, PutNode, PutReplica, ReplicaRow, StorageError, Store
-from raftmq.node.replica.interfaces import Rounds
+from raftmq.node.io_interfaces import DropReplica, LogAnchor, PutNodeValue, PutReplica, ReplicaRow, StorageError, Store
+from raftmq.node.replica.interfaces import RoundScheduler
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.log_summary import LogSummary, read_log
 from raftmq.node.replica.repair.damage import DamageLog
-from raftmq.node.replica.repair.set_aside import known_end, set_aside_row
+from raftmq.node.replica.repair.set_aside import committed_end_offset, set_aside_row
 from raftmq.node.replica.replica import Replica, ReplicaHost, ReplicaOwner
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.status import ReplicaStatus
-from raftmq.node.replica.stored_metadata import not_installing_row
-from raftmq.node.replica.tiers.stored_segment import read_segment
+from raftmq.node.replica.stored_metadata import abandoned_install_row
+from raftmq.node.replica.tiers.stored_segment import read_segment_summary
 
 
 class _OpeningOwner(ReplicaOwner, ReplicaHost, Protocol):
@@ -65,7 +65,7 @@ class ReplicaOpener:
         If that fails twice, return a halted replica that holds nothing but `row`. It changes nothing on disk, and the
         repair opens it again.
         """
-        row, ops = not_installing_row(row)  # a snapshot that an earlier process did not finish
+        row, ops = abandoned_install_row(row)  # a snapshot that an earlier process did not finish
         self.owner.write(ops)
         with suppress(StorageError):
             replica = self._load(row)
@@ -73,7 +73,7 @@ class ReplicaOpener:
         try:
             return self._load(row)
         except StorageError as error:
-            replica = self.create(replace(row, raft_start=LogIndex(1), anchor=Anchor(), commit_index=LogIndex(0)))
+            replica = self.create(replace(row, raft_start=LogIndex(1), anchor=LogAnchor(), commit_index=LogIndex(0)))
             replica.row = row
             self.owner.on_damage_found(replica, error)
             replica.halt(str(error), is_damaged=True)
@@ -82,8 +82,8 @@ class ReplicaOpener:
     def _load(self, row: ReplicaRow) -> Replica:
         machine = load_machine(self.owner.create_machine, row, self.store)
         scan_headers = partial(self.owner.damage.scan_headers, self.store)
-        log = read_log(self.store, row, machine.applied_index, _offloaded_from(row, machine), scan_headers)
-        replica = self._assemble(row, machine, log, _compacted_segment(row, self.store))
+        log = read_log(self.store, row, machine.applied_index, _offloaded_log_start(row, machine), scan_headers)
+        replica = self._assemble(row, machine, log, _load_compacted_segment(row, self.store))
         replica.has_stand_ins = any(file.stand_ins for file in self.owner.damage.files_of(replica))
         return replica
 
@@ -108,7 +108,9 @@ class ReplicaOpener:
         """Create a new, empty replica from its metadata `row`, without reading from disk."""
         return self._assemble(row, self.owner.create_machine(row.group, row.kind), LogSummary([], Extents()), None)
 
-    def _assemble(self, row: ReplicaRow, machine: StateMachine, log: LogSummary, segment: SegmentRow | None) -> Replica:
+    def _assemble(
+        self, row: ReplicaRow, machine: StateMachine, log: LogSummary, segment: SegmentSummary | None
+    ) -> Replica:
         last = LogIndex(row.raft_start - 1) if log.last is None else log.last.index
         if machine.applied_index > last:
             raise StorageError(
@@ -142,9 +144,9 @@ class ReplicaOpener:
             self.config, owner.me, restored, self.rng, self.now,
             last_contact=lambda member: owner.heartbeats.last_contact(replica(), member),
             campaign_allowed=lambda: owner.campaign_allowed(replica()),
-            adaptive_timeout=owner.adaptive_timeout.with_leader,
+            adaptive_timeout=owner.adaptive_timeout.timeout_for_leader,
             is_dead=owner.heartbeats.is_dead,
-            unread_since=owner.adaptive_timeout.unread_since,
+            unread_since=owner.adaptive_timeout.overdue_heartbeat_sent_at,
         )  # fmt: skip
         opened = Replica(row, node, machine, self.store, log, segment, owner)
         # A cycle would keep a removed replica's state forever: the collector skips what was loaded at the start.
@@ -152,7 +154,7 @@ class ReplicaOpener:
         return opened
 
 
-def _offloaded_from(row: ReplicaRow, machine: StateMachine) -> Offset | None:
+def _offloaded_log_start(row: ReplicaRow, machine: StateMachine) -> Offset | None:
     """Return the log start of a partition that has uploaded segments. Raises StorageError if its manifest has a gap."""
     manifest = machine.offloaded_manifest
     if manifest is None:
@@ -162,8 +164,8 @@ def _offloaded_from(row: ReplicaRow, machine: StateMachine) -> Offset | None:
     return machine.log_start_offset
 
 
-def _compacted_segment(row: ReplicaRow, store: Store) -> SegmentRow | None:
-    segment = read_segment(store, row.generation)
+def _load_compacted_segment(row: ReplicaRow, store: Store) -> SegmentSummary | None:
+    segment = read_segment_summary(store, row.generation)
     if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
             f"Raft group {row.group}: the compacted segment ends at offset {segment.before}, but the log begins at "
@@ -190,7 +192,7 @@ class ReplicaTombstones:
     of that term, and is rejected by a log that has one.
     """
 
-    def __init__(self, store: Store, owner: Rounds) -> None:
+    def __init__(self, store: Store, owner: RoundScheduler) -> None:
         """Load the tombstones. Raises StorageError if their stored list cannot be read."""
         self._owner = owner
         self._terms: dict[GroupId, Term] = {}
@@ -219,18 +221,18 @@ class ReplicaTombstones:
     def note_removed(self, group: GroupId, term: Term) -> None:
         """Remember the last term of a replica that is being removed from this disk."""
         self._terms[group] = max(term, self._terms.get(group, Term(0)))
-        self._put()
+        self._persist()
 
     def forget(self, groups: Iterable[GroupId]) -> None:
         """Drop the tombstones of deleted Raft groups."""
         if [group for group in groups if self._terms.pop(group, None) is not None]:
-            self._put()
+            self._persist()
 
-    def _put(self) -> None:
+    def _persist(self) -> None:
         message = storage_pb2.DepartedRow()
         for group, term in sorted(self._terms.items()):
             message.replicas.add(group=group, term=term)
-        self._owner.write([PutNode(KEY, message.SerializeToString(deterministic=True))])
+        self._owner.write([PutNodeValue(KEY, message.SerializeToString(deterministic=True))])
 
 
 @frozen
@@ -280,7 +282,9 @@ class RecoveryParticipant:
         damaged = [row.generation] if is_damaged else []
         if row.damaged is not None:
             damaged.append(row.damaged)
-        damaged_ends = [known_end(self._owner.create_machine, self._store, row, generation) for generation in damaged]
+        damaged_ends = [
+            committed_end_offset(self._owner.create_machine, self._store, row, generation) for generation in damaged
+        ]
         return SurvivingReplica(
             replica.me,
             replica.id,
@@ -293,7 +297,7 @@ class RecoveryParticipant:
             reads=not replica.status.is_halted,
             high_watermark=replica.machine.next_offset,
             end_offset=replica.end_offset,
-            wall_ms=0 if node.leader is not None else _last_stamp(replica),
+            wall_ms=0 if node.leader is not None else _last_entry_wall_ms(replica),
             is_damaged=is_damaged or None in damaged_ends,  # The plan must name a copy of unknown size too.
             damaged_end_offset=max(filter(None, damaged_ends), default=Offset(0)),
         )
@@ -342,7 +346,7 @@ class RecoveryParticipant:
         self._owner.touch(group_id)
 
 
-def _last_stamp(replica: Replica) -> int:
+def _last_entry_wall_ms(replica: Replica) -> int:
     if replica.node.last_index < replica.row.raft_start:
         return replica.row.anchor.wall_ms
     try:

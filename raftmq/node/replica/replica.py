@@ -29,15 +29,15 @@ from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role, earlier_deadline
-from raftmq.core.records.compacted_segment import ROW, SegmentRow
+from raftmq.core.records.compacted_segment import ROW, SegmentSummary
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.manifest import Manifest
 from raftmq.core.records.state_machine import PoisonEntry, StateMachine, TopicKind
 from raftmq.errors import LeadershipLost, RaftmqError
 from raftmq.node.io_interfaces import (
     GroupMessage,
+    PutCompacted,
     PutEntries,
-    PutHeld,
     PutReplica,
     ReplicaRow,
     SegmentDamaged,
@@ -46,24 +46,24 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.replica.interfaces import Rounds
+from raftmq.node.replica.interfaces import RoundScheduler
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.log import EntryCache, LogEnd, Proposal, Stamp
 from raftmq.node.replica.log_summary import LogSummary, put_summary
-from raftmq.node.replica.replication import ReadBack, Replication
+from raftmq.node.replica.replication import ReadBackBuffers, Replication
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.status import ReplicaEvent, ReplicaStatus
 from raftmq.node.replica.stored_metadata import (
-    drop_damaged,
+    abandoned_install_row,
+    drop_damaged_data_ops,
     installed_row,
     installing_row,
-    not_installing_row,
     row_after_ready,
     trimmed_row,
 )
 from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
-from raftmq.node.replica.tiers.compaction_state import CompactionState, Slice
+from raftmq.node.replica.tiers.compaction_state import CompactionSlice, CompactionState
 
 ROWS_EVERY_MS, ROWS_EVERY_ENTRIES = 50, 64
 """The minimum time and number of entries between writes of derived state along with entries. The state can be replayed
@@ -74,7 +74,7 @@ FLUSH_BYTES = 1024 * 1024
 state itself."""
 
 
-class ReplicaOwner(Rounds, Protocol):
+class ReplicaOwner(RoundScheduler, Protocol):
     """What a replica needs of its manager."""
 
     summary_every: int
@@ -82,18 +82,18 @@ class ReplicaOwner(Rounds, Protocol):
     cluster_id: str
 
     def wall_ms(self, now: Tick) -> int: ...
-    def before_pauses(self, contact: Tick) -> Tick: ...
-    def takes_records(self, node: NodeId) -> bool: ...
-    def is_gone(self, member: ReplicaId, now: Tick, for_ms: int) -> bool: ...
+    def unshifted_contact_time(self, contact: Tick) -> Tick: ...
+    def has_space_for_records(self, node: NodeId) -> bool: ...
+    def is_dead_or_silent(self, member: ReplicaId, now: Tick, for_ms: int) -> bool: ...
     def on_leadership_changed(self, replica: Replica) -> None: ...
     def on_damage_found(self, replica: Replica, damage: StorageError | str) -> None: ...
     def on_history_conflict(self, replica: Replica, conflict: str) -> None: ...
-    def log_compacted(self, replica: Replica) -> None: ...
-    def snapshot_needed(self, replica: Replica) -> None: ...
-    def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None: ...
+    def on_log_compacted(self, replica: Replica) -> None: ...
+    def on_snapshot_needed(self, replica: Replica) -> None: ...
+    def on_read_index(self, replica: Replica, number: int, index: LogIndex | None) -> None: ...
 
 
-class ReplicaHost(Rounds, Protocol):
+class ReplicaHost(RoundScheduler, Protocol):
     """What the manager's other parts need of it."""
 
     group: Callable[[GroupId], Replica | None]
@@ -114,7 +114,7 @@ class Replica:
         machine: StateMachine,
         store: Store,
         log: LogSummary,
-        segment: SegmentRow | None,
+        segment: SegmentSummary | None,
         owner: ReplicaOwner,
     ) -> None:
         self.id: GroupId = row.group
@@ -127,36 +127,36 @@ class Replica:
         """The leader state while this replica leads its group, and otherwise None."""
         self.on_appended: Callable[[], None] | None = None
         """Called when a leader has sealed new records. What it proposes is written and replicated with them."""
-        self._reported_end = Offset(0)
+        self._reported_end_offset = Offset(0)
         is_summarized = machine.applied_index - max(log.stored_index, row.raft_start) < owner.summary_every
         self.flushed = machine.applied_index if is_summarized else log.stored_index
         """The applied index at the last periodic flush. If it is behind, the replica gets another one."""
-        self._flushed_size = log.extents.size
+        self._log_size_at_last_flush = log.extents.size
         self.status = ReplicaStatus.RUNNING
         self.halt_reason = ""
         self.has_stand_ins = False
         """Whether it was opened without the headers of some lost entries, so that it has only guessed their terms."""
-        self._failed_read = self._failed_trim = LogIndex(0)
+        self._failed_read_index = self._failed_trim = LogIndex(0)
         self.extents = log.extents
         self.extents.restored_ms = owner.restored_ms
-        self._summarized = log.stored_index
+        self._last_summarized_index = log.stored_index
         """The last entry that the log's stored summary covers."""
         self.tail = EntryCache(LogIndex(node.last_index + 1))
         self._store = store
         self._owner = owner
-        self._end = LogEnd(row.anchor, log.last)
-        self._read_back = ReadBack(row.group, row.generation)
-        self._replication = Replication(node, self.tail, self._read_back, owner.takes_records)
+        self._log_end = LogEnd(row.anchor, log.last)
+        self._read_back = ReadBackBuffers(row.group, row.generation)
+        self._replication = Replication(node, self.tail, self._read_back, owner.has_space_for_records)
         self._last_leadership = (node.role, node.term, node.leader)
         self._commit_seen = node.commit_index
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
-        self._drafted = 0
+        self._pending_proposal_records = 0
         self.compaction_state = CompactionState(segment)
-        self._snapshot: IncomingSnapshot[StateMachine] | None = None
+        self._incoming_snapshot: IncomingSnapshot[StateMachine] | None = None
         self._is_apply_deferred = False
         """Whether this follower has put off applying entries until its last write is durable."""
         self._now = self._rows_due = Tick(0)
-        self._rows_due_index = 0
+        self._state_write_due_index = 0
         self._add_offloaded_extents()
 
     # -- inputs ----------------------------------------------------------------------------------------------------
@@ -186,12 +186,12 @@ class Replica:
         """Append an entry as the leader. Raises the core's NotLeader or TooMuchUncommitted without changing
         anything."""
         index = self.node.propose(kind, draft, draft.size)
-        self._drafted += draft.count
+        self._pending_proposal_records += draft.count
         return index
 
     def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for a proposal made now. See ``LogEnd.stamp``."""
-        return self._end.stamp(now, wall_ms)
+        return self._log_end.stamp(now, wall_ms)
 
     def propose_command(self, draft: Proposal, done: Callable[[object | RaftmqError], None]) -> LogIndex:
         """Append a command. ``done`` receives the state machine's result, or LeadershipLost."""
@@ -218,8 +218,8 @@ class Replica:
         if not self._read_back.on_read_failed(order) or order.first < self.row.raft_start:
             return False
         is_located = isinstance(error, SegmentDamaged)
-        if not is_located and order.first != self._failed_read:
-            self._failed_read = order.first
+        if not is_located and order.first != self._failed_read_index:
+            self._failed_read_index = order.first
             return False
         self._read_back.park(order)
         self._owner.on_damage_found(self, error)
@@ -231,7 +231,7 @@ class Replica:
     def retry_reads(self) -> None:
         """Let the work that met damage try again."""
         self._failed_trim = LogIndex(0)
-        self._read_back.unpark()
+        self._read_back.unpark_reads()
         self.compaction_state.resume()
 
     # -- status ----------------------------------------------------------------------------------------------------
@@ -276,25 +276,25 @@ class Replica:
     @property
     def end_offset(self) -> Offset:
         """The offset that the next proposed record will get, after all records in the log, committed or not."""
-        return Offset(self._end.offset + self._drafted)
+        return Offset(self._log_end.offset + self._pending_proposal_records)
 
     @property
-    def end_chain(self) -> bytes:
+    def end_chain_hash(self) -> bytes:
         """The running checksum of the whole log, up to its last entry."""
-        return self._end.chain
+        return self._log_end.chain
 
     @property
     def clock_jumps(self) -> int:
         """How often the wall clock was too far off to be trusted while this replica led."""
-        return self._end.clock_jumps
+        return self._log_end.clock_jumps
 
     @property
-    def checkpoints_from(self) -> int | None:
+    def tick_checkpoints_from(self) -> int | None:
         """The monotonic log timestamp at which this leader's term began, if the log's timestamps may be missing time
         that passed before then, as after a restart. Otherwise it is None. It decides when an idle log gets a timestamp
         entry.
         """
-        return self._end.checkpoints_from
+        return self._log_end.checkpoints_from
 
     def voters(self) -> tuple[ReplicaId, ...]:
         return self.node.membership.voters_in_order
@@ -306,7 +306,7 @@ class Replica:
         for `silence_max_ms` is ignored, and will need a snapshot.
         """
         others = sorted(self.node.membership.all - {self.me})
-        present = [member for member in others if not self._owner.is_gone(member, now, silence_max_ms)]
+        present = [member for member in others if not self._owner.is_dead_or_silent(member, now, silence_max_ms)]
         return LogIndex(min(map(self.node.match_index, present), default=self.node.applied_index) + 1)
 
     def deadline(self) -> Tick | None:
@@ -340,7 +340,7 @@ class Replica:
         """Return the entry at `index` if it is in memory."""
         return self.tail.get(index)
 
-    def forget_member(self, member: ReplicaId, is_new_process: bool) -> None:
+    def reset_member_progress(self, member: ReplicaId, is_new_process: bool) -> None:
         """Reset the replication state for a member that has restarted or may have lost frames."""
         self._read_back.forget(member)
         self._replication.forget(member)
@@ -355,21 +355,21 @@ class Replica:
         Return whether those who wait for the state machine must be notified. They need not be if the replica has only
         extended its log, or if it does nothing because it is switching to a snapshot.
         """
-        if self.leadership is not None and self.leadership.has_accumulated():
-            self.leadership.flush_due(now, self._owner.wall_ms(now))
-        if not self.status.is_running and self._is_replaced:
+        if self.leadership is not None and self.leadership.has_accumulated_requests():
+            self.leadership.propose_due_requests(now, self._owner.wall_ms(now))
+        if not self.status.is_running and self._is_switching_to_snapshot:
             return False
         self._now = now
         self.node.set_clock(now)
-        self._end.set_clock(now)
-        chain = self._end.chain
+        self._log_end.set_clock(now)
+        chain = self._log_end.chain
         try:
             self._process_all_ready(outbox)
-            if self._snapshot is not None:
+            if self._incoming_snapshot is not None:
                 self._switch_to_snapshot(outbox)
             if not self.status.is_running:
                 return True
-            has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
+            has_only_appended = self._log_end.chain is not chain and self.id != CONTROLLER_GROUP
             if has_only_appended and self.leadership is None and self._may_defer_apply():
                 self._is_apply_deferred = True
             else:
@@ -378,12 +378,12 @@ class Replica:
                     if not self._process_all_ready(outbox):  # what is applied may let the core send or commit more
                         break
             if (made := self.compaction_state.take()) is not None:
-                self._compact(made, outbox)
+                self._write_compaction_result(made, outbox)
             if self.machine.raft_start > self.row.raft_start:
-                self._trim(outbox)
+                self._trim_log(outbox)
             if self.leadership is not None:
-                if self.on_appended is not None and self._end.offset != self._reported_end:
-                    self._reported_end = self._end.offset
+                if self.on_appended is not None and self._log_end.offset != self._reported_end_offset:
+                    self._reported_end_offset = self._log_end.offset
                     self.on_appended()
                     self._process_all_ready(outbox)
                 self._replication.fill(self.id, outbox)
@@ -440,24 +440,26 @@ class Replica:
 
     def _process_ready(self, ready: Ready, outbox: RoundOutput) -> None:
         if (ready.role, ready.term, ready.leader) != self._last_leadership:
-            self._notice_leadership(ready)
+            self._handle_leadership_change(ready)
         made = outbox.round
         cut = None if ready.truncate_from is None else self._truncate(ready.truncate_from)
-        sealed = tuple(map(self._end.seal, ready.entries))
+        sealed = tuple(map(self._log_end.seal, ready.entries))
         # Truncate only now that nothing in this Ready can be rejected: entries are never removed without their
         # replacements.
         if cut is not None:
             made.ops.append(cut)
-        self._drafted = 0  # every proposal has come out in this Ready, or was overtaken by another leader's entries
-        if _may_change(self.row, ready):
-            self._note_row(ready, outbox)
+        self._pending_proposal_records = (
+            0  # every proposal has come out in this Ready, or was overtaken by another leader's entries
+        )
+        if _may_change_metadata(self.row, ready):
+            self._update_stored_metadata(ready, outbox)
         if sealed:
             made.entry_bytes += self.tail.append(sealed)
             made.ops.append(PutEntries(self.generation, sealed))
-            if self._now >= self._rows_due and ready.persist_mark >= self._rows_due_index:
+            if self._now >= self._rows_due and ready.persist_mark >= self._state_write_due_index:
                 self._rows_due = Tick(self._now + ROWS_EVERY_MS)
-                self._rows_due_index = ready.persist_mark + ROWS_EVERY_ENTRIES
-                self._put_rows(outbox)
+                self._state_write_due_index = ready.persist_mark + ROWS_EVERY_ENTRIES
+                self._queue_state_writes(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))
         wrote = sealed or ready.hard_state is not None or cut is not None
@@ -470,19 +472,19 @@ class Replica:
         else:
             self.node.nothing_to_persist()
         if ready.snapshot is not None:
-            self._owner.snapshot_needed(self)
+            self._owner.on_snapshot_needed(self)
         for grant in ready.reads:
-            self._owner.read_answered(self, grant.request_id, grant.index)
+            self._owner.on_read_index(self, grant.request_id, grant.index)
         for request_id in ready.reads_failed:
-            self._owner.read_answered(self, request_id, None)
+            self._owner.on_read_index(self, request_id, None)
 
-    def _notice_leadership(self, ready: Ready) -> None:
+    def _handle_leadership_change(self, ready: Ready) -> None:
         old_role, old_term, _ = self._last_leadership
         self._last_leadership = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (ready.term != old_term or old_role is not Role.LEADER):
-            led_until = self._owner.before_pauses(self.node.previous_leader_seen_at)
-            self._end.start_term(self._now, self._owner.wall_ms(self._now), led_until)
+            led_until = self._owner.unshifted_contact_time(self.node.previous_leader_seen_at)
+            self._log_end.start_term(self._now, self._owner.wall_ms(self._now), led_until)
             self._replication.start_term()
         elif ready.role is not Role.LEADER:
             self._replication.end_term()
@@ -503,33 +505,33 @@ class Replica:
         """Remove entries that another leader did not keep. This is rare, so one or two short disk reads are
         affordable."""
         first = self.header(index)
-        self._end.truncate(self.header(LogIndex(index - 1)) if index > self.row.raft_start else None)
-        assert first.base_offset == self._end.offset, "offsets must be contiguous"
+        self._log_end.truncate(self.header(LogIndex(index - 1)) if index > self.row.raft_start else None)
+        assert first.base_offset == self._log_end.offset, "offsets must be contiguous"
         self.tail.truncate_from(index)
         self._read_back.on_log_truncated()
         return TruncateFrom(self.generation, index, first.base_offset)
 
-    def _note_row(self, ready: Ready, outbox: RoundOutput) -> None:
+    def _update_stored_metadata(self, ready: Ready, outbox: RoundOutput) -> None:
         """Update the replica's stored metadata if its Raft hard state, configurations or ``suspect`` flag (it may have
         lost data) have changed.
         """
-        commit = self._safe_commit(ready.committed_to)
+        commit = self._commit_index_hint(ready.committed_to)
         before = self.row
         changed = row_after_ready(self.row, ready, commit)
         if changed is not before:
             self.row = replace(changed, commit_index=commit)
-            outbox.round.ops.extend([PutReplica(self.row), *drop_damaged(before, self.row)])
+            outbox.round.ops.extend([PutReplica(self.row), *drop_damaged_data_ops(before, self.row)])
             outbox.round.must_sync = True
 
-    def _safe_commit(self, committed: LogIndex) -> LogIndex:
+    def _commit_index_hint(self, committed: LogIndex) -> LogIndex:
         """Return the commit index to store on disk as a hint for the next start. It never exceeds the applied index, so
         replaying up to it needs only the local log."""
         return max(self.row.commit_index, min(committed, self.machine.applied_index))
 
-    def _put_rows(self, outbox: RoundOutput) -> None:
+    def _queue_state_writes(self, outbox: RoundOutput) -> None:
         outbox.round.ops += take_state_ops(self.machine, self.generation)
 
-    def open_state(self) -> Iterator[StateRow]:
+    def open_state_rows(self) -> Iterator[StateRow]:
         """Return the rows of the state machine as of now, to be read from disk later. Raises StorageError."""
         if ops := take_state_ops(self.machine, self.generation):
             self._owner.write(ops)
@@ -539,26 +541,28 @@ class Replica:
     def needs_flush(self) -> bool:
         """Whether so many entries or bytes were applied since the last flush that a restart should not replay them."""
         entries = self.machine.applied_index - self.flushed
-        return entries >= self._owner.summary_every or abs(self.extents.size - self._flushed_size) >= FLUSH_BYTES
+        return (
+            entries >= self._owner.summary_every or abs(self.extents.size - self._log_size_at_last_flush) >= FLUSH_BYTES
+        )
 
     def flush(self, outbox: RoundOutput) -> None:
         """Write the state machine's state, the log's summary and the commit index to disk even without new entries, so
         that a restart reads and replays less."""
-        self.flushed, self._flushed_size = self.machine.applied_index, self.extents.size
-        if self._is_replaced:
+        self.flushed, self._log_size_at_last_flush = self.machine.applied_index, self.extents.size
+        if self._is_switching_to_snapshot:
             return  # the state machine belongs to a deleted generation
-        self._put_rows(outbox)
+        self._queue_state_writes(outbox)
         self.drop_expired_extents()
         is_known = not self.status.is_halted and not self.has_stand_ins
-        if is_known and self.extents and self.flushed - self._summarized >= self._owner.summary_every:
-            self._summarized = self.flushed
+        if is_known and self.extents and self.flushed - self._last_summarized_index >= self._owner.summary_every:
+            self._last_summarized_index = self.flushed
             outbox.round.ops.append(put_summary(self.generation, self.node.term_runs, self.extents))
-        commit = self._safe_commit(self.machine.applied_index)
+        commit = self._commit_index_hint(self.machine.applied_index)
         if commit != self.row.commit_index:
             self.row = replace(self.row, commit_index=commit)
             outbox.round.ops.append(PutReplica(self.row))
 
-    def _trim(self, outbox: RoundOutput) -> None:
+    def _trim_log(self, outbox: RoundOutput) -> None:
         """Delete old log entries from this disk, up to the new log start that an applied command has set."""
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or start == self._failed_trim or not self.compaction_state.allows_trim:
@@ -583,14 +587,14 @@ class Replica:
             )
         if self.compaction_state.segment is not None:
             segment = self.compaction_state.on_trimmed(last.next_offset, log_start)
-            outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
-        self._remove(last, outbox)
+            outbox.round.ops.append(PutCompacted(self.generation, ((ROW, segment.encode()),)))
+        self._remove_oldest_entries(last, outbox)
 
-    def _compact(self, made: Slice, outbox: RoundOutput) -> None:
+    def _write_compaction_result(self, made: CompactionSlice, outbox: RoundOutput) -> None:
         """Write the result of a compaction step that the log cleaner has finished."""
-        outbox.round.ops.append(PutHeld(self.generation, made.rows))
+        outbox.round.ops.append(PutCompacted(self.generation, made.rows))
         if made.last is not None:
-            self._remove(made.last, outbox)
+            self._remove_oldest_entries(made.last, outbox)
         outbox.round.written += (partial(self._finish_compaction_step, self.compaction_state, self.row.anchor.offset),)
 
     def _finish_compaction_step(self, compaction_state: CompactionState, log_begins: Offset) -> None:
@@ -600,19 +604,19 @@ class Replica:
         compaction_state.on_written()
         if compaction_state is self.compaction_state:
             self.machine.log_begins(log_begins)
-            self._owner.log_compacted(self)
+            self._owner.on_log_compacted(self)
 
-    def _remove(self, last: LogEntry, outbox: RoundOutput) -> None:
+    def _remove_oldest_entries(self, last: LogEntry, outbox: RoundOutput) -> None:
         """Delete the oldest log entries, up to and including `last`.
 
         The derived state goes into the same batch: without those entries it could not be replayed.
         """
-        self.compaction_state.withdraw()
+        self.compaction_state.discard_step()
         self.row, ops = trimmed_row(self.row, last, self.machine.log_start_offset)
-        self._put_rows(outbox)
+        self._queue_state_writes(outbox)
         outbox.round.ops.extend(ops)
         self.node.compact(self.row.raft_start)
-        self._end.note_trimmed(self.row.anchor)
+        self._log_end.note_trimmed(self.row.anchor)
         if self.manifest is None:
             self.extents.drop_below(self.row.raft_start)
         self.drop_expired_extents()
@@ -635,7 +639,7 @@ class Replica:
     def _add_offloaded_extents(self) -> None:
         """Add the extents of the evicted records that the log's stored summary lacks. Usually there are none."""
         if (manifest := self.manifest) is not None:
-            while self.extents.prepend(manifest, self.row.raft_start, self.machine.log_start_offset):
+            while self.extents.prepend_evicted_segments(manifest, self.row.raft_start, self.machine.log_start_offset):
                 pass
 
     def drop_expired_extents(self) -> None:
@@ -655,7 +659,7 @@ class Replica:
         try:
             return self._stored_header(index)
         except StorageError as error:
-            if not self._is_replaced and index >= self.row.raft_start:
+            if not self._is_switching_to_snapshot and index >= self.row.raft_start:
                 self._owner.on_damage_found(self, error)
             raise
 
@@ -672,33 +676,33 @@ class Replica:
     # -- snapshots -------------------------------------------------------------------------------------------------
 
     @property
-    def _is_replaced(self) -> bool:
+    def _is_switching_to_snapshot(self) -> bool:
         """Whether a switch to a snapshot has begun and not ended. The replica may have halted meanwhile."""
         return self.row.generation != self.generation
 
-    def set_installing(self, generation: Generation | None) -> list[WriteOp]:
+    def set_installing_generation(self, generation: Generation | None) -> list[WriteOp]:
         """Return the writes that start installing a snapshot as a new copy of the replica's data, with the id
         `generation`. If that is None, return the writes that abandon the installation."""
         row = self.row
-        self.row, ops = not_installing_row(row) if generation is None else installing_row(row, generation)
+        self.row, ops = abandoned_install_row(row) if generation is None else installing_row(row, generation)
         return ops
 
     def install(self, snapshot: IncomingSnapshot[StateMachine]) -> None:
         """Schedule the replacement of this replica's data with `snapshot`, if it is still needed. The snapshot's log
         and state must already be written.
         """
-        self._snapshot = snapshot
+        self._incoming_snapshot = snapshot
 
     def _switch_to_snapshot(self, outbox: RoundOutput) -> None:
         """Queue the writes that replace the replica's data with the received snapshot. The Raft core must get no input
         until they are durable, because its writes would belong to neither the old nor the new copy of the data."""
-        snapshot = self._snapshot
+        snapshot = self._incoming_snapshot
         if snapshot is None or self.status.is_halted:
             return
         is_wanted = self.node.begin_install(snapshot.meta)
         if not is_wanted:
-            self._snapshot = None
-            outbox.round.ops.extend(self.set_installing(None))
+            self._incoming_snapshot = None
+            outbox.round.ops.extend(self.set_installing_generation(None))
             self.node.snapshot_installed(snapshot.meta)
         self._process_all_ready(outbox)
         if is_wanted and not self.status.is_halted:
@@ -710,10 +714,10 @@ class Replica:
 
     def on_snapshot_installed(self) -> None:
         """Resume from an installed snapshot, now that its data is durable and the replica's old data is gone."""
-        snapshot = self._snapshot
-        self._snapshot = None
+        snapshot = self._incoming_snapshot
+        self._incoming_snapshot = None
         assert snapshot is not None
-        assert self._is_replaced
+        assert self._is_switching_to_snapshot
         self.status = self.status.after_event(ReplicaEvent.END_SWITCH)
         self.generation = self.row.generation
         self.machine, self.extents, self.compaction_state = (
@@ -723,11 +727,11 @@ class Replica:
         )
         self.extents.restored_ms = self._owner.restored_ms
         self.drop_expired_extents()  # a resumed snapshot may have ended with a later log start
-        self.flushed = self._summarized = LogIndex(0)
-        self._end = LogEnd(self.row.anchor, snapshot.end)
+        self.flushed = self._last_summarized_index = LogIndex(0)
+        self._log_end = LogEnd(self.row.anchor, snapshot.end)
         self.tail = EntryCache(LogIndex(snapshot.meta.index + 1))
-        self._read_back = ReadBack(self.id, self.generation)
-        self._replication = Replication(self.node, self.tail, self._read_back, self._owner.takes_records)
+        self._read_back = ReadBackBuffers(self.id, self.generation)
+        self._replication = Replication(self.node, self.tail, self._read_back, self._owner.has_space_for_records)
         self.node.snapshot_installed(snapshot.meta, snapshot.log_terms())
 
     # -- applying --------------------------------------------------------------------------------------------------
@@ -757,7 +761,7 @@ class Replica:
             result = machine.apply(entry)
             self.extents.add(entry)
             if self.machine.is_busy:  # one such entry, with the rows that it changes, is enough for a round
-                self._put_rows(outbox)
+                self._queue_state_writes(outbox)
                 self._owner.touch(self.id)
                 until = index
             if index in self.commands:
@@ -779,7 +783,7 @@ class Replica:
 _membership_of = attrgetter("membership")
 
 
-def _may_change(row: ReplicaRow, ready: Ready) -> bool:
+def _may_change_metadata(row: ReplicaRow, ready: Ready) -> bool:
     """Return whether the Raft core's output `ready` may change the replica's metadata `row`. It cannot if it only
     appends to a healthy replica's log, in the same term and with a single configuration."""
     return (

@@ -10,13 +10,13 @@ from typing import NamedTuple, TypeVar
 import structlog
 
 from raftmq.common.ids import Generation, LogIndex, Offset
-from raftmq.core.records.log_entry import chain_follows
+from raftmq.core.records.log_entry import is_chain_hash_valid
 from raftmq.errors import Unavailable
 from raftmq.node.io_interfaces import SegmentDamaged, StateKind, StorageError, Store
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
-from raftmq.node.replica.tiers.stored_segment import read_part
+from raftmq.node.replica.tiers.stored_segment import read_compacted_records
 
 T = TypeVar("T")
 
@@ -60,17 +60,17 @@ class ReplicaScan:
         """Whether every read so far has succeeded, and the replica still uses the data that was read."""
         return not self._has_met_damage and self._is_current()
 
-    async def read_records(self) -> AsyncIterator[ScanStep]:
+    async def verify_records(self) -> AsyncIterator[ScanStep]:
         """Verify the applied entries from `next_index` on, and the compacted records."""
-        async for step in self._report_damage(self._read_log(), self._read_compacted()):
+        async for step in self._report_damage(self._verify_log(), self._verify_compacted_segment()):
             yield step
 
-    async def read_everything(self) -> AsyncIterator[ScanStep]:
+    async def verify_everything(self) -> AsyncIterator[ScanStep]:
         """Verify the records, the stored state, and last the entries that were applied meanwhile.
 
         The state has the only copy of the messages that a queue keeps beyond retention.
         """
-        parts = self._read_log(), self._read_compacted(), self._read_state(), self._read_log()
+        parts = self._verify_log(), self._verify_compacted_segment(), self._verify_state(), self._verify_log()
         async for step in self._report_damage(*parts):
             yield step
 
@@ -85,7 +85,7 @@ class ReplicaScan:
                 _log.error("stored records are damaged", group=self._replica.id, error=str(error))
                 self._replicas.on_damage_found(self._replica, error)
 
-    async def _read_log(self) -> AsyncIterator[ScanStep]:
+    async def _verify_log(self) -> AsyncIterator[ScanStep]:
         replica = self._replica
         end = applied_and_stored(replica)
         chain = None
@@ -114,16 +114,18 @@ class ReplicaScan:
                 self.next_index = LogIndex(self.next_index + step.entries)
                 yield step
 
-    async def _read_compacted(self) -> AsyncIterator[ScanStep]:
+    async def _verify_compacted_segment(self) -> AsyncIterator[ScanStep]:
         offset = Offset(0)
         while self._replica.compaction_state.segment is not None and self._is_current():
-            work = partial(read_part, generation=self._generation, offset=offset, max_bytes=STEP_COST_BYTES)
+            work = partial(
+                read_compacted_records, generation=self._generation, offset=offset, max_bytes=STEP_COST_BYTES
+            )
             if not (records := await self._read(work, self._is_current)):
                 return
             offset = Offset(records[-1][0] + 1)
             yield ScanStep(sum(len(value) for _, value in records))
 
-    async def _read_state(self) -> AsyncIterator[ScanStep]:
+    async def _verify_state(self) -> AsyncIterator[ScanStep]:
         position: tuple[StateKind, bytes] | None = min(StateKind), b""
         while position is not None and self._is_current():
             result = await self._read(partial(_check_state, self._generation, *position), self._is_current)
@@ -140,7 +142,9 @@ class ReplicaScan:
         has_failed = False
         while True:
             try:
-                result = await self._reader.read(partial(_or_error, work), self._generation, "records for verification")
+                result = await self._reader.read(
+                    partial(_result_or_storage_error, work), self._generation, "records for verification"
+                )
             except Unavailable:
                 await asyncio.sleep(self._retry_s)
                 continue
@@ -163,7 +167,7 @@ def applied_and_stored(replica: Replica) -> LogIndex:
     return min(replica.machine.applied_index, replica.node.persisted_index)
 
 
-def _or_error(work: Callable[[Store], T], store: Store) -> T | StorageError:
+def _result_or_storage_error(work: Callable[[Store], T], store: Store) -> T | StorageError:
     try:
         return work(store)
     except StorageError as error:
@@ -176,7 +180,7 @@ def _check_entries(
     """Verify some entries from `first` on, which follow the running checksum `chain` if that is known. Also return the
     running checksum after them."""
     entries = store.read_entries(generation, first, last, STEP_BYTES)
-    if chain is not None and not chain_follows(chain, entries[0]):
+    if chain is not None and not is_chain_hash_valid(chain, entries[0]):
         raise StorageError(f"the log's running checksum does not match at log index {first}")
     return ScanStep(sum(entry.size for entry in entries), len(entries)), entries[-1].chain
 

@@ -61,7 +61,7 @@ class RequestedScans:
         """The verifications by operation and group."""
         self._request_event = asyncio.Event()
         self.bytes_per_s = bytes_per_s
-        self.peer_methods = VERIFY_REPLICA.handled_by(self._handle)
+        self.peer_methods = VERIFY_REPLICA.handled_by(self._handle_verify_request)
 
     async def run(self) -> None:
         while True:
@@ -82,20 +82,20 @@ class RequestedScans:
             key: verification for key, verification in self._verifications.items() if verification.asked_at >= oldest
         }
 
-    async def _handle(
+    async def _handle_verify_request(
         self, request: repair_pb2.VerifyReplicaRequest, _timeout_ms: int
     ) -> repair_pb2.VerifyReplicaResponse:
         if self._begin_scan(request):
             with suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_WAIT_S):
                     await self._verifications[request.operation, GroupId(request.group)].passed.wait()
-        return self._describe(request)
+        return self._build_verify_response(request)
 
     def _begin_scan(self, request: repair_pb2.VerifyReplicaRequest) -> bool:
         """Begin a scan if one is needed and possible now, and return whether it has begun."""
         if (replica := self._find_replica(request)) is None or not replica.status.is_running:
             return False
-        verification = self._renew(request, replica)
+        verification = self._current_verification(request, replica)
         if verification.steps is not None or verification.passed.is_set() or self._is_damaged(replica):
             return False
         if replica.row.suspect or applied_and_stored(replica) < verification.committed_index:
@@ -105,7 +105,7 @@ class RequestedScans:
         return True
 
     async def _scan(self, verification: _Verification, scan: ReplicaScan) -> AsyncIterator[ScanStep]:
-        async for step in scan.read_everything():
+        async for step in scan.verify_everything():
             yield step
         verification.steps = None
         verification.read_bytes = 0
@@ -115,7 +115,7 @@ class RequestedScans:
         else:
             verification.failed_scans += 1
 
-    def _renew(self, request: repair_pb2.VerifyReplicaRequest, replica: Replica) -> _Verification:
+    def _current_verification(self, request: repair_pb2.VerifyReplicaRequest, replica: Replica) -> _Verification:
         """Return the verification that `request` asks about, or a new one if that is outdated."""
         now = asyncio.get_running_loop().time()
         key = request.operation, replica.id
@@ -129,7 +129,7 @@ class RequestedScans:
         verification.asked_at = now
         return verification
 
-    def _describe(self, request: repair_pb2.VerifyReplicaRequest) -> repair_pb2.VerifyReplicaResponse:
+    def _build_verify_response(self, request: repair_pb2.VerifyReplicaRequest) -> repair_pb2.VerifyReplicaResponse:
         node = self._replicas.me.node
         if (replica := self._find_replica(request)) is None:
             return repair_pb2.VerifyReplicaResponse(obstacle=f"node {node} does not have the replica")
@@ -138,7 +138,7 @@ class RequestedScans:
         if not replica.status.is_running:
             halted = f"the replica on node {node} is halted: {replica.halt_reason}"
             return repair_pb2.VerifyReplicaResponse(obstacle=halted if replica.status.is_halted else "")
-        verification = self._renew(request, replica)
+        verification = self._current_verification(request, replica)
         if verification.failed_scans >= FAILED_SCANS_MAX:
             return repair_pb2.VerifyReplicaResponse(obstacle=f"reads keep failing on the disk of node {node}")
         return repair_pb2.VerifyReplicaResponse(
@@ -153,4 +153,4 @@ class RequestedScans:
 
     def _is_damaged(self, replica: Replica) -> bool:
         damage = self._replicas.damage
-        return bool(damage.files_of(replica)) or damage.unlocated_in(replica) is not None
+        return bool(damage.files_of(replica)) or damage.unlocated_damage_of(replica) is not None

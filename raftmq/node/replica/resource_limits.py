@@ -1,6 +1,6 @@
 """The disk watermarks of a node, which make it reject records early instead of crashing.
 
-``Watermark`` is pure, and ``SpaceWatch`` takes the measurements.
+``DiskWatermark`` is pure, and ``DiskSpaceMonitor`` takes the measurements.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from pathlib import Path
 
 import structlog
 
-from raftmq.common.aligned_timers import until_turn_s
+from raftmq.common.aligned_timers import seconds_until_aligned
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.background_tasks import start_supervised
-from raftmq.node.io_interfaces import DiskLevel, StorageError, StorageExhausted
+from raftmq.node.io_interfaces import DiskSpaceLevel, StorageError, StorageExhausted
 
 _log = structlog.get_logger(__name__)
 
@@ -34,7 +34,7 @@ FILES_FLOOR = 64
 
 
 @frozen
-class Space:
+class DiskSpace:
     """The space of a file system, in bytes. ``free`` is what an unprivileged process may use."""
 
     free: int
@@ -42,17 +42,17 @@ class Space:
     free_files: int | None = None
     """Number of free inodes, or None if the file system has no such limit."""
     unflushed: int = 0
-    """Bytes that the store may have to write before it can free anything (``RocksStore.pending_bytes``)."""
+    """Bytes that the store may have to write before it can free anything (``RocksStore.required_headroom_bytes``)."""
 
 
-def measure(path: Path, unflushed: int = 0) -> Space:
+def measure(path: Path, unflushed: int = 0) -> DiskSpace:
     """Query the file system, which may block. Raises OSError."""
     system = os.statvfs(path)
     free_files = system.f_favail if system.f_files else None
-    return Space(system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize, free_files, unflushed)
+    return DiskSpace(system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize, free_files, unflushed)
 
 
-class Watermark:
+class DiskWatermark:
     """Classifies free disk space by watermarks, so that a node rejects records while it still has space for everything
     else.
 
@@ -80,34 +80,34 @@ class Watermark:
     def __init__(self, percent: int, max_bytes: int) -> None:
         self._percent = percent
         self._max_bytes = max_bytes
-        self.level = DiskLevel.AMPLE
+        self.level = DiskSpaceLevel.AMPLE
 
-    def floor(self, space: Space) -> int:
+    def min_free_bytes(self, space: DiskSpace) -> int:
         """Return the number of free bytes below which records are rejected."""
         return min(space.capacity * self._percent // 100, self._max_bytes)
 
-    def observe(self, space: Space) -> DiskLevel:
+    def observe(self, space: DiskSpace) -> DiskSpaceLevel:
         """Update the level from a measurement, and return it."""
-        floor = self.floor(space)
-        level = self._level(max(0, space.free - space.unflushed), floor)
+        floor = self.min_free_bytes(space)
+        level = self._classify_free_space(max(0, space.free - space.unflushed), floor)
         if floor and space.free_files is not None:
-            level = max(level, self._level(space.free_files, FILES_FLOOR))
+            level = max(level, self._classify_free_space(space.free_files, FILES_FLOOR))
         self.level = level
         return level
 
-    def _level(self, free: int, floor: int) -> DiskLevel:
-        if free < self._mark(floor // 2, DiskLevel.FULL):
-            return DiskLevel.FULL
-        return DiskLevel.LOW if free < self._mark(floor, DiskLevel.LOW) else DiskLevel.AMPLE
+    def _classify_free_space(self, free: int, floor: int) -> DiskSpaceLevel:
+        if free < self._level_threshold(floor // 2, DiskSpaceLevel.FULL):
+            return DiskSpaceLevel.FULL
+        return DiskSpaceLevel.LOW if free < self._level_threshold(floor, DiskSpaceLevel.LOW) else DiskSpaceLevel.AMPLE
 
-    def _mark(self, mark: int, level: DiskLevel) -> int:
+    def _level_threshold(self, mark: int, level: DiskSpaceLevel) -> int:
         """Return the threshold for the disk level `level`, in free bytes or free inodes: `mark` to enter the level, and
         20 % more to leave it.
         """
         return mark + mark // 5 if self.level >= level else mark
 
 
-class SpaceWatch:
+class DiskSpaceMonitor:
     """A background task that measures free disk space on a separate thread.
 
     ``changed`` is called on the event loop with each new level. ``reclaim`` is called off the loop, with the number of
@@ -116,31 +116,31 @@ class SpaceWatch:
 
     def __init__(
         self,
-        look: Callable[[], Space],
-        watermark: Watermark,
-        changed: Callable[[DiskLevel], None],
+        look: Callable[[], DiskSpace],
+        watermark: DiskWatermark,
+        changed: Callable[[DiskSpaceLevel], None],
         reclaim: Callable[[int], None],
         failed: Callable[[StorageError], None],
     ) -> None:
-        self._look = look
+        self._read_disk_space = look
         self._watermark = watermark
         self._changed = changed
         self._reclaim = reclaim
-        self._failed = failed
+        self._on_failure = failed
         self._reclaimed_at: float | None = None
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self.space: Space | None = None
+        self.space: DiskSpace | None = None
         """The last measurement."""
 
     @property
-    def level(self) -> DiskLevel:
+    def level(self) -> DiskSpaceLevel:
         return self._watermark.level
 
     @property
-    def floor(self) -> int:
+    def min_free_bytes(self) -> int:
         """Free bytes below which records are rejected, or 0 before the first measurement."""
-        floor = 0 if self.space is None else self._watermark.floor(self.space)
+        floor = 0 if self.space is None else self._watermark.min_free_bytes(self.space)
         return 0 if self.space is None or not floor else floor + self.space.unflushed
 
     async def start(self) -> None:
@@ -157,44 +157,48 @@ class SpaceWatch:
     async def measure(self) -> None:
         """Measure the free disk space, report any change of its level, and reclaim space if it is low."""
         try:
-            space = self.space = await asyncio.to_thread(self._look)
+            space = self.space = await asyncio.to_thread(self._read_disk_space)
         except OSError as error:
             _log.warning("the file system does not say how much room it has", error=str(error))
             return
         except StorageError as error:
-            self._failed(error)
+            self._on_failure(error)
             return
         before = self.level
         level = self._watermark.observe(space)
         if level is not before:
-            log = _log.info if level is DiskLevel.AMPLE else _log.warning
-            room = {"free": space.free, "floor": self.floor, "free_files": space.free_files}
+            log = _log.info if level is DiskSpaceLevel.AMPLE else _log.warning
+            room = {"free": space.free, "floor": self.min_free_bytes, "free_files": space.free_files}
             log("disk space level", disk=level.name.lower(), **room)
             self._changed(level)
-        if level is not DiskLevel.AMPLE and self._is_time():
+        if level is not DiskSpaceLevel.AMPLE and self._is_reclaim_due():
             await self._make_room(space)
 
-    def _pause_s(self) -> float:
+    def _measure_interval_s(self) -> float:
         """Return the measuring interval, which is shorter when records could fill the disk within a second."""
-        is_near = self.space is not None and self.level is DiskLevel.AMPLE and self.space.free < self.floor + NEAR_BYTES
+        is_near = (
+            self.space is not None
+            and self.level is DiskSpaceLevel.AMPLE
+            and self.space.free < self.min_free_bytes + NEAR_BYTES
+        )
         return LOOK_EVERY_MS / 1000 / (10 if is_near else 1)
 
-    def _is_time(self) -> bool:
+    def _is_reclaim_due(self) -> bool:
         return self._reclaimed_at is None or time.monotonic() - self._reclaimed_at >= RECLAIM_EVERY_S
 
-    async def _make_room(self, space: Space) -> None:
+    async def _make_room(self, space: DiskSpace) -> None:
         try:
             await asyncio.to_thread(self._reclaim, space.free // 2)
         except StorageExhausted as error:
             _log.warning("nothing deleted gives its room back yet", error=str(error))
         except StorageError as error:
-            self._failed(error)
+            self._on_failure(error)
         self._reclaimed_at = time.monotonic()
 
     async def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                async with asyncio.timeout(until_turn_s(self._pause_s())):
+                async with asyncio.timeout(seconds_until_aligned(self._measure_interval_s())):
                     await self._stopping.wait()
             except TimeoutError:
                 await self.measure()
@@ -203,9 +207,9 @@ class SpaceWatch:
 def carries_records(message: object) -> bool:
     """Return whether a Raft message has records. A node with a full disk drops those, even from a leader that is
     unaware that it is full. To the leader the message appears lost."""
-    return isinstance(message, AppendEntries) and needs_room(message.entries)
+    return isinstance(message, AppendEntries) and has_record_entries(message.entries)
 
 
-def needs_room(entries: Iterable[Entry | LogEntry]) -> bool:
+def has_record_entries(entries: Iterable[Entry | LogEntry]) -> bool:
     """Return whether any of the entries has records. All other entries are small, and may free space."""
     return any(entry.kind is EntryKind.DATA for entry in entries)

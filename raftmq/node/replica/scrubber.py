@@ -10,7 +10,7 @@ import asyncio
 import struct
 
 from raftmq.common.ids import GroupId, LogIndex
-from raftmq.node.io_interfaces import PutNode, Store
+from raftmq.node.io_interfaces import PutNodeValue, Store
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica_scan import ReplicaScan
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -36,21 +36,21 @@ class Scrubber:
         """The pause before a failed read is tried again."""
         self.passes = 0
         self.verified_bytes = 0
-        self._saved_at_bytes = 0
+        self._verified_bytes_at_last_save = 0
         stored = store.node_value(POSITION_KEY) or b""
-        self._resume: tuple[int, int] = _POSITION.unpack(stored) if len(stored) == _POSITION.size else (0, 0)
-        self._is_saved = any(self._resume)
+        self._resume_position: tuple[int, int] = _POSITION.unpack(stored) if len(stored) == _POSITION.size else (0, 0)
+        self._has_saved_position = any(self._resume_position)
 
     async def run(self) -> None:
         await asyncio.sleep(self.start_delay_s)
         while self.bytes_per_s:
-            first_group, first_index = self._resume
+            first_group, first_index = self._resume_position
             for group in self._replicas.groups:
                 if group >= first_group:
                     await self._verify(group, LogIndex(first_index if group == first_group else 0))
             self.passes += 1
-            self._resume = 0, 0
-            if self._is_saved:
+            self._resume_position = 0, 0
+            if self._has_saved_position:
                 self._save(GroupId(0), LogIndex(0))
             await asyncio.sleep(self.rest_s)
 
@@ -60,12 +60,12 @@ class Scrubber:
             return
         scan = ReplicaScan(self._replicas, self._reader, replica, self.retry_s)
         scan.next_index = first
-        async for step in scan.read_records():
+        async for step in scan.verify_records():
             self.verified_bytes += step.size
             await asyncio.sleep(step.cost_bytes / self.bytes_per_s)
-            if self.verified_bytes - self._saved_at_bytes >= SAVE_EVERY_BYTES:
+            if self.verified_bytes - self._verified_bytes_at_last_save >= SAVE_EVERY_BYTES:
                 self._save(group, scan.next_index)
 
     def _save(self, group: GroupId, index: LogIndex) -> None:
-        self._saved_at_bytes, self._is_saved = self.verified_bytes, bool(group or index)
-        self._replicas.write([PutNode(POSITION_KEY, _POSITION.pack(group, index))])
+        self._verified_bytes_at_last_save, self._has_saved_position = self.verified_bytes, bool(group or index)
+        self._replicas.write([PutNodeValue(POSITION_KEY, _POSITION.pack(group, index))])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import takewhile
 
-from raftmq.common.aligned_timers import turn_after
+from raftmq.common.aligned_timers import next_aligned_tick
 from raftmq.common.ids import GroupId, Tick
 from raftmq.node.io_interfaces import WriteOp
 from raftmq.node.replica.io_rounds import RoundOutput
@@ -20,7 +20,7 @@ class StateFlusher:
         self.next_flush = now
         self.changed_states: set[GroupId] = set()
         """Groups whose state has changed or was removed. Whoever accounts for that state empties this set."""
-        self._hosted = hosted
+        self._hosted_replicas = hosted
         self._flush_interval = settings.flush_interval
         self._flush_delay_max = settings.flush_delay_max
         self.unflushed: set[GroupId] = set()
@@ -43,11 +43,11 @@ class StateFlusher:
         """
         if now < self.next_flush:
             return []
-        self.next_flush = turn_after(now, self._flush_interval)
+        self.next_flush = next_aligned_tick(now, self._flush_interval)
         deadlines = self._flush_deadlines
         due = set(takewhile(lambda group_id: deadlines[group_id] <= now, deadlines))
         for group_id in sorted(self.unflushed):
-            replica = self._hosted[group_id]
+            replica = self._hosted_replicas[group_id]
             if replica.needs_flush or replica.is_internal:
                 due.add(group_id)
             else:
@@ -62,7 +62,7 @@ class StateFlusher:
         outbox = RoundOutput(0)
         for group_id in sorted(due):
             self._flush_deadlines.pop(group_id, None)
-            self._hosted[group_id].flush(outbox)
+            self._hosted_replicas[group_id].flush(outbox)
         self.changed_states |= self.unflushed
         self.unflushed.clear()
         return outbox.round.ops

@@ -11,9 +11,9 @@ from raftmq.core.raft.types import HardState, Membership
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.node.io_interfaces import (
-    Anchor,
     DropReplica,
-    LostTail,
+    LogAnchor,
+    LostWritesRecord,
     PutReplica,
     ReplicaRow,
     TrimBefore,
@@ -32,7 +32,7 @@ def fresh_row(
     group: GroupId,
     generation: Generation,
     membership: Membership,
-    lost: LostTail | None = None,
+    lost: LostWritesRecord | None = None,
     departed: Term | None = None,
     kind: TopicKind = TopicKind.RECORDS,
 ) -> ReplicaRow:
@@ -61,7 +61,7 @@ def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, li
     then no log entry would correct it.
     """
     _, membership = row.memberships[0]
-    whole, ops = not_installing_row(row)
+    whole, ops = abandoned_install_row(row)
     if whole.damaged is not None:
         ops.append(DropReplica(row.group, row.generation))  # a copy that was not complete yet
     new = ReplicaRow(
@@ -98,7 +98,7 @@ def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[Rep
     """Return the replica's new metadata and the writes that remove the entries up to `last`. Records are readable from
     `log_start` on."""
     start = LogIndex(last.index + 1)
-    anchor = Anchor.after(last)
+    anchor = LogAnchor.after(last)
     new = replace(row, raft_start=start, anchor=anchor, log_start_offset=log_start)
     trim = TrimBefore(
         row.generation,
@@ -108,7 +108,7 @@ def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[Rep
     return new, [PutReplica(new), trim]
 
 
-def drop_damaged(old: ReplicaRow, new: ReplicaRow) -> list[WriteOp]:
+def drop_damaged_data_ops(old: ReplicaRow, new: ReplicaRow) -> list[WriteOp]:
     """Return the writes that delete a replica's damaged data once it is no longer needed."""
     return [] if old.damaged in (None, new.damaged) else [DropReplica(old.group, old.damaged)]
 
@@ -121,7 +121,7 @@ def installing_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow,
     return new, [PutReplica(new)]
 
 
-def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
+def abandoned_install_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
     """Return the replica's new metadata and the writes that abandon a partly written snapshot, if there is one."""
     if row.installing is None:
         return row, []
@@ -132,4 +132,4 @@ def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
 def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot[StateMachine]) -> tuple[ReplicaRow, list[WriteOp]]:
     """Return the replica's new metadata and the single batch of writes that replaces its data with `snapshot`."""
     new = snapshot.row(row)
-    return new, [*snapshot.last_ops(), PutReplica(new), DropReplica(row.group, row.generation)]
+    return new, [*snapshot.segment_summary_ops(), PutReplica(new), DropReplica(row.group, row.generation)]

@@ -34,8 +34,8 @@ class StateSource(Protocol):
 
 def take_state_ops(machine: StateMachine, generation: Generation) -> list[WriteOp]:
     """Return the writes that bring the stored state up to the machine's applied index. They belong in one batch."""
-    ops: list[WriteOp] = [DropState(generation, *keys) for keys in machine.take_ranges()]
-    ops += [PutState(generation, kind, key, value) for kind, key, value in machine.take_rows()]
+    ops: list[WriteOp] = [DropState(generation, *keys) for keys in machine.take_deleted_ranges()]
+    ops += [PutState(generation, kind, key, value) for kind, key, value in machine.take_changed_rows()]
     return ops
 
 
@@ -44,15 +44,17 @@ class QueuedState:
 
     def __init__(self, ops: Iterable[WriteOp], generation: Generation) -> None:
         self._generation = generation
-        self._dropped: defaultdict[int, list[DropState]] = defaultdict(list)
+        self._dropped_ranges_by_kind: defaultdict[int, list[DropState]] = defaultdict(list)
         self.values: defaultdict[int, dict[bytes, bytes | None]] = defaultdict(dict)
         """The last value written to each key. None means that the key was deleted."""
         for op in ops:
             if isinstance(op, PutState) and op.generation == generation:
                 self.values[op.kind][op.key] = op.value
             elif isinstance(op, DropState) and op.generation == generation:
-                self._dropped[op.kind].append(op)
-                self.values[op.kind] = {key: value for key, value in self.values[op.kind].items() if not _has(op, key)}
+                self._dropped_ranges_by_kind[op.kind].append(op)
+                self.values[op.kind] = {
+                    key: value for key, value in self.values[op.kind].items() if not _range_contains_key(op, key)
+                }
 
     def open_rows(self, store: StateSource) -> Iterator[StateRow]:
         """Return all rows as they will be after the writes, in order of kind and key.
@@ -64,14 +66,16 @@ class QueuedState:
 
     def _overlay_changes(self, kind: StateKind, stored: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         values = self.values[kind]
-        dropped = self._dropped[kind]
+        dropped = self._dropped_ranges_by_kind[kind]
         if not (values or dropped):
             return stored
-        kept = (row for row in stored if row[0] not in values and not any(_has(op, row[0]) for op in dropped))
+        kept = (
+            row for row in stored if row[0] not in values and not any(_range_contains_key(op, row[0]) for op in dropped)
+        )
         return merge(kept, sorted((key, value) for key, value in values.items() if value is not None))
 
 
-def _has(op: DropState, key: bytes) -> bool:
+def _range_contains_key(op: DropState, key: bytes) -> bool:
     return op.begin <= key and (op.end is None or key < op.end)
 
 

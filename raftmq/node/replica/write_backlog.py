@@ -21,7 +21,7 @@ class WriteBacklog:
         sent before it heard of the backlog, or it runs an older release."""
         self._limit = BYTES_MAX
 
-    def set_capacity(self, capacity: int) -> None:
+    def set_limit_from_memory(self, capacity: int) -> None:
         """Set the limit for a node with `capacity` bytes of memory."""
         self._limit = min(BYTES_MAX, capacity // CAPACITY_SHARE)
         self.full_bytes = FULL_FACTOR * self._limit

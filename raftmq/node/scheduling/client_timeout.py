@@ -9,7 +9,7 @@ from raftmq.node.scheduling.scheduler import Flow
 
 
 class ClientTimeout:
-    """Works like ``asyncio.timeout``, but is extended by ``Scheduler.extension_s`` for the client of `flow`."""
+    """Works like ``asyncio.timeout``, but is extended by ``Scheduler.timeout_extension_s`` for the client of `flow`."""
 
     def __init__(self, seconds: float, flow: Flow) -> None:
         self._seconds = seconds
@@ -19,7 +19,7 @@ class ClientTimeout:
     async def __aenter__(self) -> ClientTimeout:
         await self._timeout.__aenter__()
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._seconds, self._check, loop.time())
+        self._timer = loop.call_later(self._seconds, self._expire_or_extend, loop.time())
         return self
 
     async def __aexit__(
@@ -37,8 +37,8 @@ class ClientTimeout:
         if not self.has_expired:
             self._timeout.reschedule(0)
 
-    def _check(self, began_s: float) -> None:
+    def _expire_or_extend(self, began_s: float) -> None:
         if left_s := self._flow.time_left_s(self._seconds, began_s):
-            self._timer = asyncio.get_running_loop().call_later(left_s, self._check, began_s)
+            self._timer = asyncio.get_running_loop().call_later(left_s, self._expire_or_extend, began_s)
         else:
             self.expire()

@@ -43,21 +43,21 @@ class _Member:
 MemberT = TypeVar("MemberT", bound=_Member)
 
 
-class _Level(Generic[MemberT]):
+class _VirtualTimeHeap(Generic[MemberT]):
     """The members that have waiting steps, by tag, and then in order of arrival."""
 
-    __slots__ = ("_count", "_now", "_with_credit", "heap")
+    __slots__ = ("_count", "_virtual_time", "_with_credit", "heap")
 
     def __init__(self) -> None:
         self.heap: list[tuple[float, int, MemberT]] = []
-        self._now = 0.0
+        self._virtual_time = 0.0
         self._count = self._with_credit = 0
 
     def add(self, member: MemberT) -> None:
         if member.tag == -inf:
-            member.joined_at = self._now
-        member.tag = max(member.tag, self._now - min(CREDIT_S, ALL_CREDIT_S / (self._with_credit + 1)))
-        member.has_credit = member.tag < self._now
+            member.joined_at = self._virtual_time
+        member.tag = max(member.tag, self._virtual_time - min(CREDIT_S, ALL_CREDIT_S / (self._with_credit + 1)))
+        member.has_credit = member.tag < self._virtual_time
         self._with_credit += member.has_credit
         member.is_listed = True
         self._count += 1
@@ -72,8 +72,8 @@ class _Level(Generic[MemberT]):
         long step counts only in part, which leaves its member ahead.
         """
         if member.tag < member.joined_at or not (has_more or self.heap):
-            self._now += min(cost_s, CREDIT_S) / (len(self.heap) + 1)
-        self._now = max(self._now, member.tag)
+            self._virtual_time += min(cost_s, CREDIT_S) / (len(self.heap) + 1)
+        self._virtual_time = max(self._virtual_time, member.tag)
         self._with_credit -= member.has_credit
         member.tag += cost_s
         member.is_listed = False
@@ -98,7 +98,10 @@ class _User(_Member, Generic[StepT]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.lanes: tuple[_Level[Lane[StepT]], _Level[Lane[StepT]]] = (_Level(), _Level())
+        self.lanes: tuple[_VirtualTimeHeap[Lane[StepT]], _VirtualTimeHeap[Lane[StepT]]] = (
+            _VirtualTimeHeap(),
+            _VirtualTimeHeap(),
+        )
         """Its connections with waiting steps, by class."""
         self.owed_s = 0.0
         """How much less than `NEW_SHARE` its new work has had while both classes were waiting."""
@@ -109,7 +112,7 @@ class FairQueue(Generic[StepT]):
 
     def __init__(self) -> None:
         self.size = 0
-        self._waiting: _Level[_User[StepT]] = _Level()
+        self._waiting_users: _VirtualTimeHeap[_User[StepT]] = _VirtualTimeHeap()
         self._users: WeakValueDictionary[str, _User[StepT]] = WeakValueDictionary()
         """A user is remembered for as long as one of its lanes exists."""
 
@@ -126,11 +129,11 @@ class FairQueue(Generic[StepT]):
             lane.tag = -inf
         user.lanes[lane.work_class].add(lane)
         if not user.is_listed:
-            self._waiting.add(user)
+            self._waiting_users.add(user)
 
     def take(self) -> tuple[Lane[StepT], StepT]:
         self.size -= 1
-        user = heappop(self._waiting.heap)[2]
+        user = heappop(self._waiting_users.heap)[2]
         urgent, new = user.lanes
         is_new_next = new.heap and (user.owed_s > 0 or not urgent.heap)
         lane = heappop(new.heap if is_new_next else urgent.heap)[2]
@@ -145,4 +148,4 @@ class FairQueue(Generic[StepT]):
             user.owed_s = user.owed_s - (1 - NEW_SHARE) * cost_s if urgent.heap else 0.0
         elif new.heap:
             user.owed_s += NEW_SHARE * cost_s
-        self._waiting.charge_step(user, cost_s, has_more=bool(urgent.heap or new.heap))
+        self._waiting_users.charge_step(user, cost_s, has_more=bool(urgent.heap or new.heap))

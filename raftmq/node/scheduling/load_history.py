@@ -32,7 +32,7 @@ class Client(NamedTuple):
     """The protocol and the address, for an operator."""
 
 
-class _Second:
+class _LoadBucket:
     __slots__ = ("longest_wait_s", "number", "used_s", "waits_s")
 
     def __init__(self, number: int) -> None:
@@ -52,44 +52,47 @@ class LoadHistory:
     def __init__(self) -> None:
         self.waits = {work_class: Histogram() for work_class in WorkClass}
         """The waits since the process started, in seconds. Steps that ran at once are not counted."""
-        self._seconds: deque[_Second] = deque(maxlen=KEPT_S)
-        self._longest = _Second(0)
+        self._seconds: deque[_LoadBucket] = deque(maxlen=KEPT_S)
+        self._cached_longest_wait = _LoadBucket(0)
         """The longest wait of the `KEPT_S` seconds up to this one. Every heartbeat needs it."""
 
     def add(self, now_s: float, client: Client, work_class: WorkClass, waited_s: float, cost_s: float) -> None:
         self.waits[work_class].add(waited_s)
         if not self._seconds or self._seconds[-1].number != int(now_s):
-            self._seconds.append(_Second(int(now_s)))
+            self._seconds.append(_LoadBucket(int(now_s)))
         second = self._seconds[-1]
         if waited_s > second.waits_s.get(client.user, 0.0):
             second.waits_s[client.user] = waited_s
             second.longest_wait_s = max(second.longest_wait_s, waited_s)
-            self._longest.longest_wait_s = max(self._longest.longest_wait_s, waited_s)
+            self._cached_longest_wait.longest_wait_s = max(self._cached_longest_wait.longest_wait_s, waited_s)
         second.used_s[client] = second.used_s.get(client, 0.0) + cost_s
 
-    def _recent(self, now_s: float) -> list[_Second]:
+    def _recent_buckets(self, now_s: float) -> list[_LoadBucket]:
         return [second for second in self._seconds if second.number > int(now_s) - KEPT_S]
 
     def longest_wait_s(self, now_s: float) -> float:
-        longest = self._longest
+        longest = self._cached_longest_wait
         if longest.number != int(now_s):
             longest.number = int(now_s)
-            longest.longest_wait_s = max(map(_longest_wait, self._recent(now_s)), default=0.0)
+            longest.longest_wait_s = max(map(_longest_wait, self._recent_buckets(now_s)), default=0.0)
         return longest.longest_wait_s
 
     def longest_wait_of(self, user: str, now_s: float, within_s: float) -> float:
         """Return the longest wait of a user that has ended recently, and within about `within_s` seconds."""
-        seconds = (second for second in self._recent(now_s) if second.number >= int(now_s - within_s))
+        seconds = (second for second in self._recent_buckets(now_s) if second.number >= int(now_s - within_s))
         return max((second.waits_s.get(user, 0.0) for second in seconds), default=0.0)
 
     def is_saturated(self, now_s: float) -> bool:
         if self.longest_wait_s(now_s) < SATURATED_WAIT_S:
             return False
-        return sum(second.longest_wait_s >= SATURATED_WAIT_S for second in self._recent(now_s)) >= SATURATED_SECONDS
+        return (
+            sum(second.longest_wait_s >= SATURATED_WAIT_S for second in self._recent_buckets(now_s))
+            >= SATURATED_SECONDS
+        )
 
-    def used_s(self, now_s: float) -> dict[Client, float]:
+    def cpu_s_by_client(self, now_s: float) -> dict[Client, float]:
         """Return the CPU time that each client's steps have taken."""
         total: Counter[Client] = Counter()
-        for second in self._recent(now_s):
+        for second in self._recent_buckets(now_s):
             total.update(second.used_s)
         return dict(total)

@@ -101,34 +101,34 @@ class MemoryBudget:
         self.others = others
         self.measure: Callable[[], None] = lambda: None
         """Takes a measurement, and passes it to ``observe``."""
-        self._counted = 0
-        self._unmeasured = 0
-        self._fixed = 0
-        self._fixed_at_rest = 0
+        self._counted_in_flight_bytes = 0
+        self._bytes_since_measurement = 0
+        self._baseline_bytes = 0
+        self._idle_baseline_bytes = 0
         """The fixed memory when little was last in flight. Memory that is reserved but not allocated would hide it."""
-        self._by_user: dict[tuple[str, Purpose], int] = {}
+        self._reserved_bytes_by_user: dict[tuple[str, Purpose], int] = {}
         self._reservations: dict[Reservation, None] = {}
-        self._waiting: dict[tuple[str, Purpose], deque[_Waiter]] = {}
+        self._waiting_reservations: dict[tuple[str, Purpose], deque[_Waiter]] = {}
 
     @property
     def used_bytes(self) -> int:
         """Number of bytes in flight."""
-        return self._counted + self.others()
+        return self._counted_in_flight_bytes + self.others()
 
     @property
     def allowed_bytes(self) -> int:
         """Number of bytes that may be in flight now."""
-        return max(self.capacity - self._fixed, self.capacity // LEAST_SHARE)
+        return max(self.capacity - self._baseline_bytes, self.capacity // LEAST_SHARE)
 
     def observe(self, resident: int) -> None:
         """Record the process's resident size in bytes."""
         self.resident = resident
-        self._unmeasured = 0
+        self._bytes_since_measurement = 0
         used = self.used_bytes
         if used <= self.capacity // LEAST_SHARE:
-            self._fixed_at_rest = max(0, resident - used)
-        self._fixed = max(resident - used, min(resident, self._fixed_at_rest))
-        has_no_room = self._fixed > self.limit - self.limit // LEAST_SHARE
+            self._idle_baseline_bytes = max(0, resident - used)
+        self._baseline_bytes = max(resident - used, min(resident, self._idle_baseline_bytes))
+        has_no_room = self._baseline_bytes > self.limit - self.limit // LEAST_SHARE
         self.is_full = self.limit > 0 and has_no_room and self.state_bytes > self.limit // STATE_SHARE
 
     @property
@@ -136,20 +136,20 @@ class MemoryBudget:
         """Whether the node is low on memory: the process uses over three quarters of its capacity, not counting what is
         in flight.
         """
-        return self._fixed > self.capacity * 3 // 4
+        return self._baseline_bytes > self.capacity * 3 // 4
 
     def take(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
         """Count `size` more bytes as in flight. The caller must release them later with ``release``."""
-        self._counted += size
+        self._counted_in_flight_bytes += size
         self.by_purpose[purpose] += size
 
     def release(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
-        self._counted -= size
+        self._counted_in_flight_bytes -= size
         self.by_purpose[purpose] -= size
         assert self.by_purpose[purpose] >= 0, "more was given back than taken"
-        self._unmeasured += size
-        if self._unmeasured > MEASURE_EVERY_BYTES:
-            self._unmeasured = 0
+        self._bytes_since_measurement += size
+        if self._bytes_since_measurement > MEASURE_EVERY_BYTES:
+            self._bytes_since_measurement = 0
             self.measure()
 
     # -- rejecting ---------------------------------------------------------------------------------------------------
@@ -168,12 +168,12 @@ class MemoryBudget:
         if not used or used + size <= allowed:
             return True
         flow = current_flow()
-        is_modest = size <= SMALL_BYTES or (flow is not None and self._is_modest(flow.client.user, size))
+        is_modest = size <= SMALL_BYTES or (flow is not None and self._may_use_reserve(flow.client.user, size))
         return is_modest and used + size <= allowed + least // 2
 
-    def _is_modest(self, user: str, size: int) -> bool:
+    def _may_use_reserve(self, user: str, size: int) -> bool:
         """Return whether a user who gets `size` more bytes still has so little that it may use the reserve."""
-        held = sum(self._by_user.get((user, purpose), 0) for purpose in Purpose)
+        held = sum(self._reserved_bytes_by_user.get((user, purpose), 0) for purpose in Purpose)
         return held + size <= self.capacity // MODEST_SHARE
 
     def check(self, size: int, *, is_admitted: bool = False) -> None:
@@ -186,7 +186,7 @@ class MemoryBudget:
                 allowed=self.allowed_bytes,
             )
 
-    def check_state(self, partition_bytes: int) -> None:
+    def check_state_may_grow(self, partition_bytes: int) -> None:
         """Raise MemoryPressure unless the state of a partition, which takes `partition_bytes`, may grow."""
         if self.is_full and partition_bytes >= SMALL_STATE_BYTES:
             self.reject(
@@ -205,7 +205,7 @@ class MemoryBudget:
 
     # -- steering ----------------------------------------------------------------------------------------------------
 
-    def held_bytes(self) -> dict[Client, int]:
+    def reserved_bytes_by_client(self) -> dict[Client, int]:
         """Return the memory that is reserved for each client."""
         held: Counter[Client] = Counter()
         for reservation in self._reservations:
@@ -214,11 +214,13 @@ class MemoryBudget:
 
     def longest_wait_s(self) -> float:
         """Return how long the oldest of the waiting reservations has waited, or 0 if none waits."""
-        if not self._waiting:
+        if not self._waiting_reservations:
             return 0.0
-        return asyncio.get_running_loop().time() - min(waiters[0].since_s for waiters in self._waiting.values())
+        return asyncio.get_running_loop().time() - min(
+            waiters[0].since_s for waiters in self._waiting_reservations.values()
+        )
 
-    def _free(self, purpose: Purpose) -> int:
+    def _reservable_bytes(self, purpose: Purpose) -> int:
         """Return what may still be reserved. Half of the capacity is kept for caches, which grow with the load."""
         free = min(self.allowed_bytes, self.capacity // 2) - self.used_bytes
         if purpose is Purpose.TRANSACTIONS and self.limit:
@@ -226,7 +228,7 @@ class MemoryBudget:
         return min(free, self.ceilings[purpose] - self.by_purpose[purpose]) if purpose in self.ceilings else free
 
     def _headroom(self, key: tuple[str, Purpose]) -> int:
-        return self._free(key[1]) - self._by_user.get(key, 0)
+        return self._reservable_bytes(key[1]) - self._reserved_bytes_by_user.get(key, 0)
 
     def _may_grow(self, key: tuple[str, Purpose], size: int) -> bool:
         """Return whether a user's reservations for a purpose may grow by `size` bytes.
@@ -235,26 +237,26 @@ class MemoryBudget:
         can finish. One that is larger than all free memory may when little else is reserved.
         """
         reserved = self.by_purpose[key[1]]
-        fits = size <= self._free(key[1]) or reserved < self.allowed_bytes // 4
+        fits = size <= self._reservable_bytes(key[1]) or reserved < self.allowed_bytes // 4
         if not reserved or (fits and self._headroom(key) > 0):
             return True
         return (
-            self._is_modest(key[0], size)
+            self._may_use_reserve(key[0], size)
             and self.used_bytes + size <= self.allowed_bytes + self.capacity // LEAST_SHARE // 2
         )
 
     def _enqueue(self, reservation: Reservation, size: int) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
-        if not self._waiting:
-            loop.call_later(RETRY_S, self._grant)
+        if not self._waiting_reservations:
+            loop.call_later(RETRY_S, self._grant_waiting_reservations)
         waiter = _Waiter(reservation, size, loop.create_future(), loop.time())
-        self._waiting.setdefault(reservation.key, deque()).append(waiter)
+        self._waiting_reservations.setdefault(reservation.key, deque()).append(waiter)
         return waiter.granted
 
-    def _grant(self) -> None:
+    def _grant_waiting_reservations(self) -> None:
         """Serve each user's waiting reservations in order, beginning with the user that holds least."""
-        for key in sorted(self._waiting, key=lambda key: self._by_user.get(key, 0)):
-            waiters = self._waiting[key]
+        for key in sorted(self._waiting_reservations, key=lambda key: self._reserved_bytes_by_user.get(key, 0)):
+            waiters = self._waiting_reservations[key]
             while waiters and (waiters[0].granted.done() or self._may_grow(key, waiters[0].size)):
                 reservation, size, granted, _ = waiters.popleft()
                 if not granted.done():
@@ -262,9 +264,9 @@ class MemoryBudget:
                     reservation.resize(size)
                     granted.set_result(None)
             if not waiters:
-                del self._waiting[key]
-        if self._waiting:
-            asyncio.get_running_loop().call_later(RETRY_S, self._grant)
+                del self._waiting_reservations[key]
+        if self._waiting_reservations:
+            asyncio.get_running_loop().call_later(RETRY_S, self._grant_waiting_reservations)
 
 
 class Reservation:
@@ -273,13 +275,13 @@ class Reservation:
     It belongs to `flow`, by default that of the running step.
     """
 
-    __slots__ = ("_budget", "_flow", "_key", "_purpose", "_task", "size")
+    __slots__ = ("_budget", "_flow", "_purpose", "_task", "_user_and_purpose", "size")
 
     def __init__(self, budget: MemoryBudget, purpose: Purpose, flow: Flow | None = None) -> None:
         self._budget = budget
         self._purpose = purpose
         self._flow = flow or current_flow()
-        self._key = "", purpose
+        self._user_and_purpose = "", purpose
         self._task: asyncio.Task[object] | None = None
         """The task that is inside its ``with`` block."""
         self.size = 0
@@ -291,7 +293,7 @@ class Reservation:
     @property
     def key(self) -> tuple[str, Purpose]:
         """The user and the purpose. Memory stays with the user who reserved it, even if the client logs in again."""
-        return self._key if self.size else (self.client.user, self._purpose)
+        return self._user_and_purpose if self.size else (self.client.user, self._purpose)
 
     def resize(self, size: int) -> None:
         """Count `size` bytes from now on, whether or not they fit. Use it for memory that is already allocated."""
@@ -300,15 +302,15 @@ class Reservation:
         if not change:
             return
         if not self.size:
-            self._key = self.key
+            self._user_and_purpose = self.key
             budget._reservations[self] = None
         elif not size:
             del budget._reservations[self]
         self.size = size
         if self._flow is not None:
             self._flow.held_bytes += change
-        if held := budget._by_user.pop(self._key, 0) + change:
-            budget._by_user[self._key] = held
+        if held := budget._reserved_bytes_by_user.pop(self._user_and_purpose, 0) + change:
+            budget._reserved_bytes_by_user[self._user_and_purpose] = held
         if change > 0:
             budget.take(change, self._purpose)
         else:
@@ -322,7 +324,7 @@ class Reservation:
         more = size - self.size
         if more <= 0 or (size if self._flow is None else self._flow.held_bytes + more) <= SMALL_BYTES:
             return True
-        return self.key not in self._budget._waiting and self._budget._may_grow(self.key, more)
+        return self.key not in self._budget._waiting_reservations and self._budget._may_grow(self.key, more)
 
     def try_resize(self, size: int) -> bool:
         if fits := self.fits(size):

@@ -15,7 +15,7 @@ from typing import Protocol
 
 import structlog
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.node.background_tasks import start_supervised
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
@@ -49,16 +49,16 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def system_bytes(root: Path = Path("/")) -> int:
+def system_memory_limit(root: Path = Path("/")) -> int:
     """Return the memory that this process can get: the machine's, or the lowest limit of its cgroups."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for file in _limit_files(root):
+    for file in _cgroup_limit_files(root):
         with suppress(OSError, ValueError):  # it does not exist, or says "max"
             limits.append(int(file.read_text()))
     return min(limits)
 
 
-def _limit_files(root: Path) -> Iterator[Path]:
+def _cgroup_limit_files(root: Path) -> Iterator[Path]:
     """Yield the files that may hold the limits of this process's cgroup and its ancestors, in version 2 or 1."""
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
@@ -87,15 +87,15 @@ class MemoryWatch:
         update_capacity: Callable[[], None] = lambda: None,
     ) -> None:
         self._budget = budget
-        self._look = look
-        self._trim = trim
+        self._read_resident_bytes = look
+        self._trim_allocator = trim
         self._caches = caches
         self._update_capacity = update_capacity
         self._trimmed_at = -TRIM_EVERY_S
         self._task: asyncio.Task[None] | None = None
-        self._is_due = False
-        self._tight_at = -inf
-        self._is_logged = False
+        self._is_measurement_scheduled = False
+        self._last_memory_pressure_at = -inf
+        self._is_pressure_logged = False
 
     def start(self) -> None:
         self._update_capacity()
@@ -110,20 +110,20 @@ class MemoryWatch:
 
     def _measure_soon(self) -> None:
         """Measure in the next pass, because the caller may be in the middle of using a cache."""
-        if not self._is_due:
-            self._is_due = True
+        if not self._is_measurement_scheduled:
+            self._is_measurement_scheduled = True
             asyncio.get_running_loop().call_soon(self.measure)
 
     def measure(self) -> None:
         """Take one measurement. Reading /proc takes microseconds and never waits for a disk."""
         budget = self._budget
-        self._is_due = False
+        self._is_measurement_scheduled = False
         with suppress(OSError):  # the process has run out of file descriptors
-            budget.observe(self._look())
+            budget.observe(self._read_resident_bytes())
             if budget.is_tight:
-                self._tight_at = time.monotonic()
-            if (time.monotonic() - self._tight_at < CALM_S) != self._is_logged:
-                self._is_logged = not self._is_logged
+                self._last_memory_pressure_at = time.monotonic()
+            if (time.monotonic() - self._last_memory_pressure_at < CALM_S) != self._is_pressure_logged:
+                self._is_pressure_logged = not self._is_pressure_logged
                 log = _log.warning if budget.is_tight else _log.info
                 log(
                     "memory",
@@ -137,12 +137,12 @@ class MemoryWatch:
 
     async def _run(self) -> None:
         for looks in count(1):
-            await next_turn(LOOK_EVERY_S)
+            await sleep_until_aligned(LOOK_EVERY_S)
             if not looks % LOOKS_PER_UPDATE:
                 self._update_capacity()
             self.measure()
             if self._budget.is_tight and time.monotonic() - self._trimmed_at >= TRIM_EVERY_S:
                 gc.collect(1)  # the tracebacks of recent errors can hold whole requests in reference cycles
-                await asyncio.to_thread(self._trim)
+                await asyncio.to_thread(self._trim_allocator)
                 self._trimmed_at = time.monotonic()
                 self.measure()

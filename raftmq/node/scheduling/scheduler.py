@@ -56,7 +56,7 @@ OVERLOADED_S = 1.0
 """A client whose request has waited this long for its turns is asked to slow down."""
 
 Extension = Callable[[float, str], float]
-"""The type of ``Scheduler.extension_s``."""
+"""The type of ``Scheduler.timeout_extension_s``."""
 _Waiting = tuple["Flow", Callable[[], object], float]
 """A step with its flow, and the scheduler's age when it was queued."""
 
@@ -92,7 +92,7 @@ class Flow:
         elapsed_s = asyncio.get_running_loop().time() - since_s
         if (left_s := round(timeout_s - elapsed_s, 3)) > 0:
             return left_s
-        return max(0.0, round(left_s + self.scheduler.extension_s(elapsed_s, self.client.user), 3))
+        return max(0.0, round(left_s + self.scheduler.timeout_extension_s(elapsed_s, self.client.user), 3))
 
     def task(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Coroutine[Any, Any, T]:
         """Return the coroutine for a new task that runs `work` in this flow. Tasks that it creates inherit the flow."""
@@ -141,16 +141,16 @@ class Scheduler:
         self.left_s: float = BUDGET_S
         """What is left of the budget."""
         self.low_s = RENEW_BELOW_S
-        """A step that leaves no more than this calls ``run_low``. It is 0 while a renewal is due."""
+        """A step that leaves no more than this calls ``on_budget_low``. It is 0 while a renewal is due."""
         self.age_s = 0.0
         """A clock that runs while the scheduler is busy. It measures the waits."""
         self._queue: FairQueue[_Waiting] = FairQueue()
-        self._dispatched_s = self._ended_s = 0.0
+        self._last_dispatch_at_s = self._ended_s = 0.0
         self._budget_s = BUDGET_S
         self._spent_s = 0.0
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
         self._window_began_s = self._loaded_until_s = self._idle_from_s = -math.inf
-        self._after_turn: list[Callable[[], object]] = []
+        self._after_turn_callbacks: list[Callable[[], object]] = []
         self._context = contextvars.Context()
 
     def start(self) -> None:
@@ -172,7 +172,7 @@ class Scheduler:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
 
-    def extension_s(self, elapsed_s: float, user: str) -> float:
+    def timeout_extension_s(self, elapsed_s: float, user: str) -> float:
         """Return for how much of the last `elapsed_s` seconds this node could not have heard a client of `user`.
 
         That is its pauses, plus one wait of that user for a turn, in which a heartbeat may be now. Every timeout that
@@ -182,12 +182,12 @@ class Scheduler:
 
     def add_wait(self, step: _Step, waited_s: float) -> None:
         step.waited_s += waited_s
-        now_s = self._dispatched_s if self.is_busy else self.clock()
+        now_s = self._last_dispatch_at_s if self.is_busy else self.clock()
         self.history.add(now_s, step.flow.client, step.work_class, waited_s, 0.0)
 
     def after_turn(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the next turn is over. The scheduler must be busy."""
-        self._after_turn.append(callback)
+        self._after_turn_callbacks.append(callback)
 
     def enqueue(self, flow: Flow, work_class: WorkClass, step: Callable[[], object]) -> None:
         self._queue.add(flow.client.user, flow.lanes[work_class], (flow, step, self.age_s))
@@ -196,17 +196,17 @@ class Scheduler:
     def become_busy(self, free_passes: int = 0) -> None:
         if not self.is_busy:
             self.is_busy = True
-            self._dispatched_s = self._ended_s = self.clock()
+            self._last_dispatch_at_s = self._ended_s = self.clock()
             self._dispatch_after(free_passes)
 
-    def run_low(self) -> None:
+    def on_budget_low(self) -> None:
         if self.left_s <= 0:
             self.become_busy(FREE_PASSES)
         elif not self.is_busy:
             self.low_s = 0.0
-            asyncio.get_running_loop().call_soon(self._renew, context=self._context)
+            asyncio.get_running_loop().call_soon(self._renew_budget, context=self._context)
 
-    def _renew(self) -> None:
+    def _renew_budget(self) -> None:
         self.low_s = RENEW_BELOW_S
         if not self.is_busy:
             self._measure_load()
@@ -215,17 +215,17 @@ class Scheduler:
     def _dispatch(self) -> None:
         """Run waiting steps for one budget."""
         now_s = self.clock()
-        self.age_s += min(now_s - self._dispatched_s, PASS_MAX_S)
-        self._dispatched_s = now_s
+        self.age_s += min(now_s - self._last_dispatch_at_s, PASS_MAX_S)
+        self._last_dispatch_at_s = now_s
         self._measure_load()
         self._budget_s = self.left_s = min(max(BUDGET_S, now_s - self._ended_s), LONG_BUDGET_S)
         try:
-            self._serve()
+            self._run_queued_steps()
         finally:
             self._ended_s = self.clock()
             self.is_busy = bool(self._queue.size or self.left_s <= 0)
-            while self._after_turn:
-                asyncio.get_running_loop().call_soon(self._after_turn.pop(), context=self._context)
+            while self._after_turn_callbacks:
+                asyncio.get_running_loop().call_soon(self._after_turn_callbacks.pop(), context=self._context)
             if self.is_busy:
                 self._dispatch_after(FREE_PASSES)
                 self.left_s = 0.0
@@ -244,7 +244,7 @@ class Scheduler:
             self._spent_s = 0.0
             self._window_began_s = now_s
 
-    def _serve(self) -> None:
+    def _run_queued_steps(self) -> None:
         queue = self._queue
         work_clock = self._work_clock
         while queue.size and self.left_s > 0:
@@ -258,7 +258,7 @@ class Scheduler:
                 if work_clock:
                     cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
                 queue.charge_step(lane, cost_s)
-                self.history.add(self._dispatched_s, flow.client, lane.work_class, self.age_s - since_s, cost_s)
+                self.history.add(self._last_dispatch_at_s, flow.client, lane.work_class, self.age_s - since_s, cost_s)
 
 
 class _Step:
@@ -283,7 +283,7 @@ class _Step:
             _running.step = None
             scheduler.left_s -= scheduler.clock() - self.began_s
             if scheduler.left_s <= scheduler.low_s:
-                scheduler.run_low()
+                scheduler.on_budget_low()
 
 
 class _CurrentStep(threading.local):
@@ -440,7 +440,7 @@ def collect_wait_s() -> float:
     return waited_s
 
 
-def must_pause() -> bool:
+def is_budget_exhausted() -> bool:
     """Return whether the running step has used up the budget."""
     step = _running.step
     return step is not None and step.flow.scheduler.clock() - step.began_s >= step.flow.scheduler.left_s
@@ -450,7 +450,7 @@ async def pause() -> None:
     """Wait for the next turn if the budget is used up. A task that is not scheduled always yields to the event loop."""
     if (step := _running.step) is None:
         await asyncio.sleep(0)
-    elif must_pause():
+    elif is_budget_exhausted():
         await _Turn(step)
 
 
@@ -458,11 +458,11 @@ async def iterate_with_pauses(items: Iterable[T] | None) -> AsyncIterator[T]:
     """Iterate over `items` with a ``pause`` after each. Use it for loops whose length a client controls."""
     for item in items or ():
         yield item
-        if must_pause():
+        if is_budget_exhausted():
             await pause()
 
 
-async def continue_as(work_class: WorkClass) -> None:
+async def switch_work_class(work_class: WorkClass) -> None:
     """Move the current task to another class of work, and wait for a turn there if steps are waiting."""
     if (step := _running.step) is not None and step.work_class is not work_class:
         step.work_class = work_class

@@ -10,23 +10,23 @@ import threading
 import time
 
 
-class _Collections(threading.local):
+class _GarbageCollectionTime(threading.local):
     total_s = 0.0
     """The CPU time that this thread has spent on garbage collections."""
     began_s = 0.0
 
 
-_collections = _Collections()
+_collections = _GarbageCollectionTime()
 
 
-def count_collection(phase: str, _info: dict[str, int]) -> None:
-    """Add this to ``gc.callbacks`` to keep garbage collections out of ``work_time``."""
+def track_gc_time(phase: str, _info: dict[str, int]) -> None:
+    """Add this to ``gc.callbacks`` to keep garbage collections out of ``thread_cpu_time_without_gc``."""
     if phase == "start":
         _collections.began_s = time.thread_time()
     else:
         _collections.total_s += time.thread_time() - _collections.began_s
 
 
-def work_time() -> float:
+def thread_cpu_time_without_gc() -> float:
     """Return the current thread's CPU time in seconds, without garbage collections. It takes a system call."""
     return time.thread_time() - _collections.total_s

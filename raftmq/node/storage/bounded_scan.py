@@ -24,10 +24,10 @@ def bounded_scan(database: Database, family: Family, begin: bytes, end: bytes) -
 
     The rows are a snapshot taken by this call, up to the first long run of deleted rows. Later rows may be newer.
     """
-    return _rows(database, family, database.cursor(family, begin, end, skips_max=SKIPS_MAX), begin, end)
+    return _scan_in_windows(database, family, database.cursor(family, begin, end, skips_max=SKIPS_MAX), begin, end)
 
 
-def _rows(database: Database, family: Family, cursor: Cursor, position: bytes, end: bytes) -> Iterator[Row]:
+def _scan_in_windows(database: Database, family: Family, cursor: Cursor, position: bytes, end: bytes) -> Iterator[Row]:
     window_end = end
     width = SKIPS_MAX
     while True:
@@ -44,12 +44,12 @@ def _rows(database: Database, family: Family, cursor: Cursor, position: bytes, e
         finally:
             database.release(cursor)
         width = max(width, 1)
-        window_end = _advance(position, width, end)
+        window_end = _advance_key(position, width, end)
         # The narrowest window has no limit, so that the scan always makes progress.
         cursor = database.cursor(family, position, window_end, skips_max=SKIPS_MAX if width > 1 else 0)
 
 
-def _advance(key: bytes, distance: int, end: bytes) -> bytes:
+def _advance_key(key: bytes, distance: int, end: bytes) -> bytes:
     """Return the key that lies `distance` after `key`, or `end` if that comes first."""
     number = int.from_bytes(key[:_WINDOW_KEY_BYTES].ljust(_WINDOW_KEY_BYTES, b"\0")) + distance
     return end if number >> 8 * _WINDOW_KEY_BYTES else min(end, number.to_bytes(_WINDOW_KEY_BYTES))

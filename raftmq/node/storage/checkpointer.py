@@ -26,7 +26,7 @@ from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageSta
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.segments.appender import FileStep
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 
 MIB = 1 << 20
 CHECK_EVERY_S = 1.0
@@ -76,23 +76,23 @@ class Checkpointer:
     ) -> None:
         self._store = store
         self._database = store.database
-        self._pending = store.pending
+        self._pending_moves = store.pending
         self._cluster_version = cluster_version
         self._spare_bytes = spare_bytes
-        self._failed = failed
-        self._tails = store.database.tail_sizes
-        self.mover = Mover(store)
-        self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
-        self._tails.checkpoint_at = self._interval
-        self._flushed_at = self._reclaimed_at = 0
+        self._on_failure = failed
+        self._tail_sizes = store.database.tail_sizes
+        self.mover = TailMover(store)
+        self._interval_bytes = min(interval_bytes, self._database.tuning.checkpoint_bytes)
+        self._tail_sizes.checkpoint_at = self._interval_bytes
+        self._written_bytes_at_last_flush = self._reclaimed_at = 0
         """The bytes that had been written at the last flush, and moved at the last compaction."""
-        self._working = threading.Lock()
+        self._work_lock = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftmq-checkpoints", daemon=True)
         self._is_due = False
         """Whether a checkpoint is due regardless of how much was written."""
         self._next_reclaim_s = self._next_closing_s = 0.0
-        self._problem = ""
+        self._last_logged_error_type = ""
         self._rng = Random()
         self.log_file_bytes = self.garbage_bytes = 0
         """The database's properties of these names, as last measured."""
@@ -108,45 +108,45 @@ class Checkpointer:
     def stop(self) -> None:
         """Stop after the current step, and wait for that. This is idempotent."""
         self._stopping.set()
-        self._tails.checkpoint_due.set()
+        self._tail_sizes.checkpoint_due.set()
         self._thread.join()
 
     def free_memory(self) -> None:
         """Run ``RocksStore.free_memory``, without letting it write long tails to RocksDB's files."""
-        with self._after_moving():
+        with self._with_tails_moved():
             self._database.free_memory()
 
     def reclaim(self, spare: int) -> None:
         """Run ``RocksStore.reclaim``, without letting it write long tails to RocksDB's files."""
-        with self._after_moving():
+        with self._with_tails_moved():
             self._database.reclaim(spare)
 
     @contextmanager
-    def _after_moving(self) -> Iterator[None]:
-        if self._working.acquire(timeout=CHECK_EVERY_S):  # Otherwise a checkpoint is already moving them.
+    def _with_tails_moved(self) -> Iterator[None]:
+        if self._work_lock.acquire(timeout=CHECK_EVERY_S):  # Otherwise a checkpoint is already moving them.
             try:
                 with self._postpone_on_error():
                     self._move_tails()
             finally:
-                self._working.release()
+                self._work_lock.release()
         yield
 
     def _run(self) -> None:
         try:
             if self._has_unexplained_bytes():  # An earlier process may have been killed while it migrated.
                 self.mover.examine_all()
-                self._is_due = self._pending.has_removed = True
+                self._is_due = self._pending_moves.has_removed = True
             while not self._stopping.is_set():
                 self.work()
-                self._measure()
-                self._tails.checkpoint_due.wait(CHECK_EVERY_S)
-                self._tails.checkpoint_due.clear()
+                self._measure_file_sizes()
+                self._tail_sizes.checkpoint_due.wait(CHECK_EVERY_S)
+                self._tail_sizes.checkpoint_due.clear()
         except Exception as error:  # noqa: BLE001  after any error, the state of the disk is unknown
-            self._failed(error)
+            self._on_failure(error)
 
     def work(self) -> None:
         """Do what is due now. Raises StorageError or StorageExhausted if the node must stop."""
-        with self._working:
+        with self._work_lock:
             if (now := time.monotonic()) >= self._next_closing_s:
                 self._next_closing_s = now + CLOSE_IDLE_EVERY_S
                 self._store.reader.close_idle()
@@ -158,11 +158,11 @@ class Checkpointer:
                 had_segments = self._database.has_segments
                 self.mover.enable(self._cluster_version())
                 self._is_due |= self._database.has_segments and not had_segments
-                if self._is_due or self._tails.written_bytes >= self._tails.checkpoint_at:
+                if self._is_due or self._tail_sizes.written_bytes >= self._tail_sizes.checkpoint_at:
                     self._checkpoint()
             with self._postpone_on_error():
                 if (
-                    self._pending.has_removed
+                    self._pending_moves.has_removed
                     and time.monotonic() >= self._next_reclaim_s
                     and not self._stopping.is_set()
                 ):
@@ -172,7 +172,7 @@ class Checkpointer:
         """Return whether deleting could free enough to be worth a reserve. The nodes of demos and tests get none."""
         with self._store.catalog.lock:
             in_files = sum(segment.length for segments in self._store.catalog.logs.values() for segment in segments)
-        stored = max(in_files + self._database.stored_bytes, self._tails.written_bytes)
+        stored = max(in_files + self._database.stored_bytes, self._tail_sizes.written_bytes)
         return stored >= self._database.tuning.wal_total // RESERVE_SHARE
 
     @contextmanager
@@ -182,28 +182,31 @@ class Checkpointer:
             yield
         except (StorageStalled, StorageExhausted) as error:
             self._database.check()
-            if self._problem != (problem := type(error).__name__):
+            if self._last_logged_error_type != (problem := type(error).__name__):
                 _log.info("disk maintenance is postponed", reason=str(error))
-            self._problem = problem
+            self._last_logged_error_type = problem
 
     def _checkpoint(self) -> None:
-        self._is_due, self._tails.checkpoint_at = True, math.inf  # If it is postponed, the timer retries it.
+        self._is_due, self._tail_sizes.checkpoint_at = True, math.inf  # If it is postponed, the timer retries it.
         if self._database.has_segments:
             for _ in range(PASSES_MAX):
                 if self._move_tails() < LITTLE_BYTES:
                     break
-            if self._tails.written_bytes - self._flushed_at >= LITTLE_BYTES and not self._stopping.is_set():
-                self._flushed_at = self._tails.written_bytes
+            if (
+                self._tail_sizes.written_bytes - self._written_bytes_at_last_flush >= LITTLE_BYTES
+                and not self._stopping.is_set()
+            ):
+                self._written_bytes_at_last_flush = self._tail_sizes.written_bytes
                 self._database.flush(_FLUSH_ORDER)
         self._is_due = False
-        self._problem = ""
-        self._tails.checkpoint_at = self._tails.written_bytes + self._interval
+        self._last_logged_error_type = ""
+        self._tail_sizes.checkpoint_at = self._tail_sizes.written_bytes + self._interval_bytes
 
     def _move_tails(self) -> int:
         """Move the long tails, and return their size. Raises StorageStalled if there is no space for them."""
         mover = self.mover
         moved_before = self._reclaimed_at = mover.moved_bytes
-        written_before = self._tails.written_bytes
+        written_before = self._tail_sizes.written_bytes
         began = time.monotonic()
         with closing(mover.move_tails()) as steps:
             for step in steps:
@@ -213,7 +216,7 @@ class Checkpointer:
                     raise StorageStalled("the disk is too full to move records to segment files")
                 if step is FileStep.MOVED:
                     self._remove_garbage()
-                    arrived = self._tails.written_bytes - written_before + self._interval
+                    arrived = self._tail_sizes.written_bytes - written_before + self._interval_bytes
                     if mover.moved_bytes - moved_before > 2 * arrived:
                         self._pace_migration(time.monotonic() - began)
                     began = time.monotonic()
@@ -233,7 +236,7 @@ class Checkpointer:
         if self.mover.moved_bytes - self._reclaimed_at >= min(step_bytes, spare):
             self._reclaimed_at = self.mover.moved_bytes
             self._reclaim()
-            self._measure()
+            self._measure_file_sizes()
             _log.info("moving records to segment files", left_bytes=self.log_file_bytes)
 
     def _remove_garbage(self) -> None:
@@ -242,13 +245,13 @@ class Checkpointer:
                 if self._stopping.is_set():
                     break
 
-    def _measure(self) -> None:
+    def _measure_file_sizes(self) -> None:
         self.log_file_bytes = self._database.log_file_bytes
         self.garbage_bytes = self._database.garbage_bytes
 
     def _has_unexplained_bytes(self) -> bool:
-        self._measure()
-        tolerated = self._database.tuning.small_memtable if self._database.has_dropped else UNEXPLAINED_BYTES
+        self._measure_file_sizes()
+        tolerated = self._database.tuning.small_memtable if self._database.has_dropped_replicas else UNEXPLAINED_BYTES
         return self.log_file_bytes > tolerated and self.log_file_bytes > tolerated + 2 * self._short_tail_bytes()
 
     def _short_tail_bytes(self) -> int:
@@ -271,13 +274,13 @@ class Checkpointer:
         began = time.monotonic()
         self._next_reclaim_s = began + RECLAIM_PAUSE_S
         with self._store.write_lock:
-            self._pending.has_removed = False
+            self._pending_moves.has_removed = False
         try:
             if self._has_unexplained_bytes():
                 self._database.compact_logs(max(0, self._spare_bytes()) // 2)
             self._database.compact_dropped()
         except StorageExhausted:
-            self._pending.has_removed = True
+            self._pending_moves.has_removed = True
             raise
         ended = time.monotonic()
         self._next_reclaim_s = ended + max(RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR * (ended - began))

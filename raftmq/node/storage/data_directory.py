@@ -58,7 +58,7 @@ class DataDirectory:
                 _restore_owner_access(path)
             self.path = path = _storage_path(path)
             if create:
-                _make(path)
+                _create_private_directory(path)
                 _restore_owner_access(path)
             self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as error:
@@ -69,9 +69,9 @@ class DataDirectory:
                 "write to and that is not a symbolic link"
             ) from error
         try:
-            self._lock()
+            self._acquire_lock()
             if create:
-                self._check()
+                self._check_and_fix_permissions()
         except BaseException:
             self.release()
             raise
@@ -93,7 +93,7 @@ class DataDirectory:
         return exists(self.database)
 
     @property
-    def has_marker(self) -> bool:
+    def has_sync_checkpoint(self) -> bool:
         return exists(self.marker)
 
     def release(self) -> None:
@@ -102,7 +102,7 @@ class DataDirectory:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def _lock(self) -> None:
+    def _acquire_lock(self) -> None:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -111,23 +111,23 @@ class DataDirectory:
                 "directory of its own"
             ) from None
 
-    def _check(self) -> None:
+    def _check_and_fix_permissions(self) -> None:
         for danger in self._fatal_problems():
             raise StorageRefused(danger)
         self._make_private()
-        for path in self._content():
+        for path in self._walk_paths():
             _restore_owner_access(path)
 
     def problems(self) -> Iterator[str]:
         """Yield the problems of this directory, each with advice on how to fix it."""
         yield from self._fatal_problems()
-        if self._names() and self._mode & 0o077:
+        if self._entry_names() and self._mode & 0o077:
             yield f"{self.path} is open to other users: run 'chmod 700' on it, or start the node to fix this"
 
     def _fatal_problems(self) -> Iterator[str]:
         """Yield the reasons why a node must not use this directory."""
         status = os.fstat(self._descriptor)
-        names = self._names()
+        names = self._entry_names()
         is_foreign = status.st_uid != os.geteuid()
         if strange := sorted(names - _OURS - ({INNER} if is_foreign else set())):
             yield (
@@ -143,8 +143,8 @@ class DataDirectory:
             if stat.S_ISLNK(os.lstat(self.path / name).st_mode):
                 yield f"{self.path / name} is a symbolic link: replace it with the file or directory that it points to"
         if self._mode & 0o022:
-            for path in self._content():
-                if (owner := _owner(path)) != os.geteuid():
+            for path in self._walk_paths():
+                if (owner := _owner_uid(path)) != os.geteuid():
                     yield (
                         f"{self.path} could be written by other users, and {path} belongs to user {owner}: if that is "
                         "the node's own, change its owner (chown -R)"
@@ -158,7 +158,7 @@ class DataDirectory:
             return
         with suppress(OSError):  # the resulting mode is logged below
             os.fchmod(self._descriptor, 0o700)
-        if before & 0o077 and self._names():
+        if before & 0o077 and self._entry_names():
             _log.warning(
                 "the data directory was open to other users",
                 path=str(self.path),
@@ -166,9 +166,9 @@ class DataDirectory:
                 now=f"{self._mode:04o}",
             )
 
-    def _content(self) -> Iterator[Path]:
+    def _walk_paths(self) -> Iterator[Path]:
         """Yield all files and directories, parents first."""
-        for name in sorted(self._names()):
+        for name in sorted(self._entry_names()):
             yield self.path / name
         for directory in (self.database, self.segments, self.database / PARITY):
             if directory.is_dir() and not directory.is_symlink():
@@ -178,8 +178,8 @@ class DataDirectory:
     def _mode(self) -> int:
         return stat.S_IMODE(os.fstat(self._descriptor).st_mode)
 
-    def _names(self) -> set[str]:
-        return _own_names(self._descriptor)
+    def _entry_names(self) -> set[str]:
+        return _list_own_entries(self._descriptor)
 
 
 def exists(path: Path) -> bool:
@@ -191,13 +191,13 @@ def exists(path: Path) -> bool:
     return True
 
 
-def _own_names(directory: Path | int) -> set[str]:
+def _list_own_entries(directory: Path | int) -> set[str]:
     """Return the names in a directory, except those that the file system creates and the data directories of additional
     node processes."""
     return {name for name in os.listdir(directory) if name not in _IGNORED and not node_of_directory(name)}
 
 
-def _make(path: Path) -> None:
+def _create_private_directory(path: Path) -> None:
     """Create `path` and its parents durably. `path` itself gets mode 0700, whatever the umask is."""
     if exists(path):
         return
@@ -219,16 +219,16 @@ def _storage_path(path: Path) -> Path:
     inner = path / INNER
     if exists(inner / MARKER) or exists(inner / DATABASE):
         return inner
-    owner = _owner(path)
+    owner = _owner_uid(path)
     if owner == os.geteuid() or not _may_write(path):
         return path
-    if _own_names(path) - {INNER}:
+    if _list_own_entries(path) - {INNER}:
         return path  # another user's directory
     _log.info("the data directory belongs to another user: using one inside it", path=str(inner), owner=owner)
     return inner
 
 
-def _owner(path: Path) -> int:
+def _owner_uid(path: Path) -> int:
     return os.lstat(path).st_uid
 
 

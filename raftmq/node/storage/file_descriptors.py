@@ -46,7 +46,7 @@ def limit() -> int:
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else soft
 
 
-def store_limit(limit: int) -> int:
+def rocksdb_file_limit(limit: int) -> int:
     """Return the maximum number of table and blob files that RocksDB keeps open."""
     return min(max(limit // 8 // STORE_STEP, 1) * STORE_STEP, STORE_MAX)
 
@@ -64,7 +64,7 @@ def tunnel_limit(limit: int) -> int:
 def client_limit(limit: int, peers: int, tunnels: int = 0) -> int:
     """Return the maximum number of client connections in a cluster with `peers` other nodes."""
     for_nodes = peer_limit(peers) + 2 * tunnels
-    return max(limit - store_limit(limit) - segment_limit(limit) - BESIDE - ITSELF - for_nodes, CLIENTS_MIN)
+    return max(limit - rocksdb_file_limit(limit) - segment_limit(limit) - BESIDE - ITSELF - for_nodes, CLIENTS_MIN)
 
 
 def peer_limit(peers: int) -> int:

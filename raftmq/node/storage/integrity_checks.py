@@ -8,13 +8,13 @@ from collections.abc import Iterable, Iterator
 
 from raftmq.common.ids import Generation, LogIndex
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows, decode
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode, is_chain_hash_valid
 from raftmq.node.io_interfaces import StorageError
 
 _KIND_AT = 1
 
 
-def is_data_row(row: bytes) -> bool:
+def has_payload_flag(row: bytes) -> bool:
     """Return whether an encoded log entry is marked as having a payload. Its checksum catches a wrong mark."""
     return len(row) > _KIND_AT and row[_KIND_AT] == EntryKind.DATA
 
@@ -41,7 +41,7 @@ def verify_entries(generation: Generation, first: LogIndex | None, entries: Iter
                 f"a replica's stored log has entry {entry.index} where {expected} should be (storage generation "
                 f"{generation})"
             )
-        if chain is not None and not chain_follows(chain, entry):
+        if chain is not None and not is_chain_hash_valid(chain, entry):
             raise StorageError(
                 f"the running checksum of a replica's stored log does not match at entry {entry.index} (storage "
                 f"generation {generation})"

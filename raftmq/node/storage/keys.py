@@ -52,7 +52,7 @@ REPLICA_FAMILIES = (*LOG_FAMILIES, Family.STATE, Family.HELD)
 """The families whose keys start with a generation."""
 
 
-def pair_key(generation: Generation, number: int) -> bytes:
+def generation_number_key(generation: Generation, number: int) -> bytes:
     """Build a RocksDB key from the id of a replica's stored data (`generation`) and a log index, offset or time. The
     ``log``, ``payload``, ``offsets`` and ``times`` column families use such keys.
     """
@@ -91,12 +91,12 @@ def generation_range(generation: Generation) -> tuple[bytes, bytes]:
     return _ONE.pack(generation), _ONE.pack(generation + 1)
 
 
-def group_key(group: GroupId) -> bytes:
+def replica_metadata_key(group: GroupId) -> bytes:
     """Build the key of a Raft group's replica metadata in the ``raft`` column family."""
     return _ONE.pack(group)
 
 
-def key_group(key: bytes) -> GroupId:
+def decode_key_group(key: bytes) -> GroupId:
     """Return the Raft group id in a key of the ``raft`` column family. Raises StorageError."""
     return GroupId(decode_number(key))
 
@@ -128,11 +128,11 @@ def state_suffix(key: bytes, generation: Generation, kind: RowKind) -> bytes:
     return key[len(prefix) :]
 
 
-def held_key(generation: Generation, key: bytes) -> bytes:
+def compacted_segment_key(generation: Generation, key: bytes) -> bytes:
     return _ONE.pack(generation) + key
 
 
-def held_suffix(key: bytes) -> bytes:
+def compacted_key_suffix(key: bytes) -> bytes:
     """Return a key of a compacted segment (``held`` column family) without its prefix, the id of the replica's stored
     data.
     """
@@ -149,5 +149,5 @@ def node_key(name: str) -> bytes:
 
 
 IDENTITY_KEY = b"\0identity"
-"""The key of the disk's identity in the ``node`` column family. It is written at every open, and ``PutNode`` cannot
-overwrite it."""
+"""The key of the disk's identity in the ``node`` column family. It is written at every open, and ``PutNodeValue``
+cannot overwrite it."""

@@ -10,22 +10,22 @@ from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry, crc32c
 from raftmq.node.io_interfaces import BatchRow, RowKind, StateKind, StorageError
 from raftmq.node.storage.bounded_scan import bounded_scan
-from raftmq.node.storage.integrity_checks import decode_entry, is_data_row, verify_entries
+from raftmq.node.storage.integrity_checks import decode_entry, has_payload_flag, verify_entries
 from raftmq.node.storage.keys import (
     TIME_BUCKET_MS,
     Family,
+    compacted_key_suffix,
+    compacted_segment_key,
     decode_key_number,
     decode_number,
+    generation_number_key,
     generation_range,
-    held_key,
-    held_suffix,
-    pair_key,
     state_key,
     state_range,
     state_suffix,
 )
 from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
-from raftmq.node.storage.row_codec import OffsetRow, decode_offset
+from raftmq.node.storage.row_codec import OffsetRow, decode_offset_row
 
 T = TypeVar("T")
 
@@ -48,8 +48,8 @@ class StoredLogs:
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         _, end = generation_range(generation)
-        rows = self._database.cursor(Family.LOG, pair_key(generation, first), end)
-        entries = (_entry(generation, key, row, None) for key, row in rows)
+        rows = self._database.cursor(Family.LOG, generation_number_key(generation, first), end)
+        entries = (_decode_checked_entry(generation, key, row, None) for key, row in rows)
         return self._release_cursor_after(rows, verify_entries(generation, first, entries))
 
     def state(
@@ -67,11 +67,16 @@ class StoredLogs:
         return self._database.get_all(Family.STATE, [state_key(generation, kind, key) for key in keys])
 
     def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = bounded_scan(self._database, Family.HELD, held_key(generation, begin), held_key(generation, end))
-        return ((held_suffix(key), value) for key, value in rows)
+        rows = bounded_scan(
+            self._database,
+            Family.HELD,
+            compacted_segment_key(generation, begin),
+            compacted_segment_key(generation, end),
+        )
+        return ((compacted_key_suffix(key), value) for key, value in rows)
 
     def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._database.get_all(Family.HELD, [held_key(generation, key) for key in keys])
+        return self._database.get_all(Family.HELD, [compacted_segment_key(generation, key) for key in keys])
 
     def _release_cursor_after(self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
         """Yield from `items`, and release `cursor` at the end."""
@@ -84,11 +89,11 @@ class StoredLogs:
         """Read the entries [first, last], or the longest prefix within `max_bytes`, but at least one."""
         if first > last:
             return []
-        begin = pair_key(generation, first)
-        end = pair_key(generation, last + 1)
+        begin = generation_number_key(generation, first)
+        end = generation_number_key(generation, last + 1)
         entries: list[LogEntry] = []
         size = 0
-        with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
+        with self._database.scan_ranges(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
             for entry in verify_entries(generation, first, _entries_with_payloads(generation, rows, payloads)):
                 size += entry.size
                 if entries and size > max_bytes:
@@ -103,9 +108,9 @@ class StoredLogs:
 
     def read_oldest(self, generation: Generation, first: LogIndex, max_bytes: int, max_entries: int) -> list[LogEntry]:
         """Return the oldest entries at or after index `first`, until they reach one of the limits or the log ends."""
-        begin, (_, end) = pair_key(generation, first), generation_range(generation)
+        begin, (_, end) = generation_number_key(generation, first), generation_range(generation)
         entries: list[LogEntry] = []
-        with self._database.scans(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
+        with self._database.scan_ranges(((Family.LOG, begin, end), (Family.PAYLOAD, begin, end))) as (rows, payloads):
             for entry in verify_entries(generation, None, _entries_with_payloads(generation, rows, payloads)):
                 entries.append(entry)
                 if (max_bytes := max_bytes - entry.size) <= 0 or len(entries) >= max_entries:
@@ -121,16 +126,20 @@ class StoredLogs:
         low, high = generation_range(generation)
         first = self._base_offset_of(generation, offset)
         limits = (
-            (Family.OFFSETS, pair_key(generation, offset if first is None else first), pair_key(generation, end)),
+            (
+                Family.OFFSETS,
+                generation_number_key(generation, offset if first is None else first),
+                generation_number_key(generation, end),
+            ),
             (Family.PAYLOAD, low, high),
         )
         batches: list[BatchRow] = []
         size = 0
         expected = first
         # If `first` is None and the range has a row, there are batches after `offset` but none contains it.
-        with self._database.scans(limits) as (rows, payloads):
+        with self._database.scan_ranges(limits) as (rows, payloads):
             for key, value in rows:
-                base, row = Offset(decode_key_number(key, generation)), decode_offset(value)
+                base, row = Offset(decode_key_number(key, generation)), decode_offset_row(value)
                 if base != expected:
                     missing = offset if expected is None else expected
                     raise StorageError(
@@ -141,19 +150,25 @@ class StoredLogs:
                 if expected > end or (batches and size > max_bytes):
                     break
                 if not batches:
-                    payloads.seek(pair_key(generation, row.index))
-                batches.append(_batch(base, row, _payload(payloads, pair_key(generation, row.index))))
+                    payloads.seek(generation_number_key(generation, row.index))
+                batches.append(
+                    _verified_batch_row(
+                        base, row, _next_payload(payloads, generation_number_key(generation, row.index))
+                    )
+                )
         return batches
 
     def _base_offset_of(self, generation: Generation, offset: Offset) -> Offset | None:
         """Return the base offset of the batch that holds `offset`, or None if no batch does."""
         low, _ = generation_range(generation)
-        with self._database.scan(Family.OFFSETS, low, pair_key(generation, offset + 1), backwards=True) as cursor:
+        with self._database.scan(
+            Family.OFFSETS, low, generation_number_key(generation, offset + 1), backwards=True
+        ) as cursor:
             row = cursor.next()
         if row is None:
             return None
         base = decode_key_number(row[0], generation)
-        return Offset(base) if offset < base + decode_offset(row[1]).count else None
+        return Offset(base) if offset < base + decode_offset_row(row[1]).count else None
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         """Return the base offset of the first batch appended at or after `wall_ms`.
@@ -162,18 +177,18 @@ class StoredLogs:
         most one second's rows are scanned.
         """
         low, high = generation_range(generation)
-        until = pair_key(generation, wall_ms // TIME_BUCKET_MS + 1)
+        until = generation_number_key(generation, wall_ms // TIME_BUCKET_MS + 1)
         with self._database.scan(Family.TIMES, low, until, backwards=True) as seconds:
             row = seconds.next()
-        begin = low if row is None else pair_key(generation, decode_number(row[1]))
+        begin = low if row is None else generation_number_key(generation, decode_number(row[1]))
         with self._database.scan(Family.OFFSETS, begin, high) as rows:
             for key, value in rows:
-                if decode_offset(value).wall_ms >= wall_ms:
+                if decode_offset_row(value).wall_ms >= wall_ms:
                     return Offset(decode_key_number(key, generation))
         return None
 
 
-def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None) -> LogEntry:
+def _decode_checked_entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None) -> LogEntry:
     entry = decode_entry(generation, row, payload)
     if (index := decode_key_number(key, generation)) != entry.index:
         raise StorageError(
@@ -185,10 +200,12 @@ def _entry(generation: Generation, key: bytes, row: bytes, payload: bytes | None
 
 def _entries_with_payloads(generation: Generation, rows: Cursor, payloads: Cursor) -> Iterator[LogEntry]:
     for key, row in rows:
-        yield _entry(generation, key, row, _payload(payloads, key) if is_data_row(row) else b"")
+        yield _decode_checked_entry(
+            generation, key, row, _next_payload(payloads, key) if has_payload_flag(row) else b""
+        )
 
 
-def _payload(payloads: Cursor, key: bytes) -> bytes:
+def _next_payload(payloads: Cursor, key: bytes) -> bytes:
     """Return the batch payload stored under `key`, or raise StorageError. It must be the cursor's next value, because
     payloads are stored in the order of their log entries.
     """
@@ -198,7 +215,7 @@ def _payload(payloads: Cursor, key: bytes) -> bytes:
     return row[1]
 
 
-def _batch(base: Offset, row: OffsetRow, payload: bytes) -> BatchRow:
+def _verified_batch_row(base: Offset, row: OffsetRow, payload: bytes) -> BatchRow:
     if len(payload) != row.payload_length or crc32c(payload) != row.payload_crc:
         raise StorageError(f"the payload of the batch at offset {base} fails its checksum")
     return BatchRow(base, row.count, row.index, row.term, row.wall_ms, row.header, payload).with_gaps()

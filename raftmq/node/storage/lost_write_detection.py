@@ -24,16 +24,16 @@ from dataclasses import replace
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, Term
 from raftmq.core.raft.types import HardState
-from raftmq.node.io_interfaces import LostTail, ReplicaRow
+from raftmq.node.io_interfaces import LostWritesRecord, ReplicaRow
 from raftmq.node.storage.keys import GENERATION_MAX
 from raftmq.node.storage.row_codec import DiskIdentity
-from raftmq.node.storage.sync_checkpoint import MarkerRecord
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointRecord
 
 UNKNOWN_GROUP = GroupId(GENERATION_MAX)
 """Means that any group may have been lost, because the sync checkpoint that bounds the group ids is lost too."""
 
 
-def detect_loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
+def detect_loss(mark: SyncCheckpointRecord, boot_count: BootCount, sequence: int) -> str | None:
     """Compare the database's `boot_count` and write `sequence` number with the sync checkpoint `mark`. Return a message
     if synced writes were lost, and otherwise None."""
     if mark.boot_count > boot_count:
@@ -44,17 +44,20 @@ def detect_loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str
 
 
 @frozen
-class Suspicion:
+class LostWriteChanges:
     """The changes that record that a disk has lost synced writes. They must be written in one batch, before anything
     else."""
 
     rows: tuple[ReplicaRow, ...]
-    lost: LostTail
+    lost: LostWritesRecord
 
 
 def mark_suspect(
-    rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known_term: Term = Term(0)
-) -> Suspicion:
+    rows: Sequence[ReplicaRow],
+    mark: SyncCheckpointRecord | None,
+    before: LostWritesRecord | None,
+    known_term: Term = Term(0),
+) -> LostWriteChanges:
     """Return the replicas' metadata flagged as possibly missing data (``suspect``), and the record that synced writes
     were lost.
 
@@ -74,18 +77,18 @@ def mark_suspect(
             groups.append(mark.last_group)
     term = Term(max(terms, default=0) + 1)
     raised = tuple(replace(row, hard_state=HardState(term), suspect=True) for row in rows)
-    return Suspicion(raised, LostTail(max(groups, default=GroupId(0)), term))
+    return LostWriteChanges(raised, LostWritesRecord(max(groups, default=GroupId(0)), term))
 
 
-def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
+def next_boot_count(mark: SyncCheckpointRecord | None, boot_count: BootCount) -> BootCount:
     """Return the boot count for this start of the node. The value was never used before, even if the database has lost
     the record of earlier starts."""
     return BootCount(max(boot_count, mark.boot_count if mark else 0) + 1)
 
 
 def first_mark(
-    disk: DiskIdentity, mark: MarkerRecord | None, rows: Sequence[ReplicaRow], sequence: int
-) -> MarkerRecord:
+    disk: DiskIdentity, mark: SyncCheckpointRecord | None, rows: Sequence[ReplicaRow], sequence: int
+) -> SyncCheckpointRecord:
     """Return the first record for the sync checkpoint file after a start. Write it only after the database writes made
     during the start are synced.
     """
@@ -96,4 +99,4 @@ def first_mark(
         groups.append(mark.groups)
     if disk.lost is not None:
         terms.append(disk.lost.term)
-    return MarkerRecord(disk.boot_count, sequence, max(terms, default=Term(0)), max(groups, default=0))
+    return SyncCheckpointRecord(disk.boot_count, sequence, max(terms, default=Term(0)), max(groups, default=0))

@@ -18,7 +18,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.storage.resource_exhaustion import is_shortage
 
 
-class Run(NamedTuple):
+class ReadableRun(NamedTuple):
     """Consecutive bytes that could be read."""
 
     position: int
@@ -29,7 +29,7 @@ class Run(NamedTuple):
 class PartialBytes:
     """The result of a read. Positions count from its start."""
 
-    runs: tuple[Run, ...]
+    runs: tuple[ReadableRun, ...]
     length: int
     """The number of bytes that the read has covered, readable or not."""
     had_errors: bool = False
@@ -37,7 +37,7 @@ class PartialBytes:
 
     @classmethod
     def of(cls, content: bytes) -> PartialBytes:
-        return cls((Run(0, content),), len(content))
+        return cls((ReadableRun(0, content),), len(content))
 
     @property
     def whole(self) -> bytes | None:
@@ -64,7 +64,7 @@ class PartialBytes:
         """Return a copy with each piece at its position, where it may fill a gap or extend the end."""
         if not pieces:
             return self
-        runs = _join([*self.runs, *starmap(Run, pieces.items())])
+        runs = _merge_pieces([*self.runs, *starmap(ReadableRun, pieces.items())])
         return PartialBytes(runs, max(self.length, runs[-1].position + len(runs[-1].content)), self.had_errors)
 
     def __contains__(self, part: bytes) -> bool:
@@ -100,14 +100,14 @@ def read_partially(read: Callable[[int, int], bytes], position: int, size: int, 
     for begin in range(0, size, page_bytes):
         end = min(begin + page_bytes, size)
         if (page := attempt(begin, end)) is not None:
-            pages.append(Run(begin, page))
+            pages.append(ReadableRun(begin, page))
             if begin + len(page) < end:
                 length = begin + len(page)
                 break
-    return PartialBytes(_join(pages), length, had_errors=True)
+    return PartialBytes(_merge_pieces(pages), length, had_errors=True)
 
 
-def _join(pieces: Sequence[Run]) -> tuple[Run, ...]:
+def _merge_pieces(pieces: Sequence[ReadableRun]) -> tuple[ReadableRun, ...]:
     """Join the pieces that touch or overlap. Where they overlap, the later one in `pieces` counts."""
     spans: list[range] = []
     for position, content in sorted(pieces, key=lambda piece: piece.position):
@@ -121,4 +121,4 @@ def _join(pieces: Sequence[Run]) -> tuple[Run, ...]:
         number = bisect_right(spans, position, key=lambda span: span.start) - 1
         begin = position - spans[number].start
         buffers[number][begin : begin + len(content)] = content
-    return tuple(Run(span.start, bytes(buffer)) for span, buffer in zip(spans, buffers, strict=True))
+    return tuple(ReadableRun(span.start, bytes(buffer)) for span, buffer in zip(spans, buffers, strict=True))

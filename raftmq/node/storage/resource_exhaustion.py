@@ -35,7 +35,7 @@ def is_shortage(error: BaseException) -> bool:
     return _advice(error) is not None
 
 
-def is_denied(error: BaseException) -> bool:
+def is_permission_error(error: BaseException) -> bool:
     """Return whether `error` is a missing permission, which damages nothing, but which only an operator can grant."""
     return os.strerror(errno.EACCES) in str(error)
 
@@ -59,7 +59,7 @@ def _advice(error: BaseException) -> str | None:
     return next((advice for number, advice in _ADVICE.items() if os.strerror(number) in message), None)
 
 
-def check_room(path: Path, size: int) -> None:
+def check_free_space(path: Path, size: int) -> None:
     """Raise StorageStalled if writing `size` bytes would leave less than ``ROOM_BYTES`` free."""
     if free_bytes(path) < size + ROOM_BYTES:
         raise StorageStalled(f"there is no space left on the file system of {path}", _PAUSE_S)

@@ -47,7 +47,7 @@ class Tuning:
     """Size of the table files of the families other than ``log`` and ``payload``."""
 
     @property
-    def compaction_bytes(self) -> int:
+    def max_compaction_bytes(self) -> int:
         """The most that one compaction of those families writes before it frees its input, unless it is far behind. A
         file overlaps about ten of the next level."""
         return 12 * self.table_file
@@ -88,7 +88,7 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
     options.create_missing_column_families(create)
     options.set_max_total_wal_size(tuning.wal_total)
     # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
-    options.set_max_open_files(file_descriptors.store_limit(file_descriptors.limit()) + 10)
+    options.set_max_open_files(file_descriptors.rocksdb_file_limit(file_descriptors.limit()) + 10)
     # This is RocksDB's info log, not the write-ahead log.
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(8 * MIB)
@@ -97,10 +97,10 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
 
 def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, Options]:
     """Return the options of each column family. Every open must name all of them."""
-    return {family.value: _family(family, tuning, caches[family]) for family in Family}
+    return {family.value: _options_for_family(family, tuning, caches[family]) for family in Family}
 
 
-def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
+def _options_for_family(family: Family, tuning: Tuning, cache: Cache) -> Options:
     options = Options(raw_mode=True)
     table = BlockBasedOptions()
     table.set_block_cache(cache)
@@ -108,7 +108,7 @@ def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
     if family not in (Family.LOG, Family.PAYLOAD):
         options.set_write_buffer_size(tuning.small_memtable)
         options.set_target_file_size_base(tuning.table_file)
-        options.set_max_compaction_bytes(tuning.compaction_bytes)
+        options.set_max_compaction_bytes(tuning.max_compaction_bytes)
         # Each flush of `held` spans its whole key range, so a compaction of level 0 rewrites all of the next level.
         options.set_max_bytes_for_level_base(4 * max(tuning.table_file, tuning.small_memtable))
         return options
@@ -128,8 +128,8 @@ def segmented_payload_options(tuning: Tuning) -> dict[str, str]:
     """Return the options of ``payload`` that change once a disk has segment files.
 
     Only short tails still reach RocksDB's files, and each would keep a whole blob file. Checkpoints flush the memtable,
-    so it gets room for what arrives during one. ``Database.collect_blobs`` may still write blob files. They get the
-    size of the old ones, because RocksDB selects files by count, and frees only whole ones.
+    so it gets room for what arrives during one. ``Database.collect_blob_garbage`` may still write blob files. They get
+    the size of the old ones, because RocksDB selects files by count, and frees only whole ones.
     """
     return {
         "enable_blob_files": "false",

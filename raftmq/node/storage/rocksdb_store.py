@@ -16,7 +16,7 @@ from pathlib import Path
 
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Term
 from raftmq.node.io_interfaces import (
-    PutNode,
+    PutNodeValue,
     ReplicaRow,
     StorageError,
     StorageExhausted,
@@ -42,8 +42,8 @@ from raftmq.node.storage.row_codec import decode_identity, encode_identity
 from raftmq.node.storage.segments.tail_sizes import TailSizes
 from raftmq.node.storage.space_reserve import SpaceReserve
 from raftmq.node.storage.startup_verification import OpenedDirectory, mark_all_suspect, open_disk, read_replicas
-from raftmq.node.storage.sync_checkpoint import MarkerRecord
-from raftmq.node.storage.write_batch import BatchBuilder, Tails
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointRecord
+from raftmq.node.storage.write_batch import BatchBuilder, LogEndCache
 
 SETTLE_EVERY_S = 0.05
 """How far the durable sync checkpoint may lag behind the log under load. When idle, the driver calls ``settle``."""
@@ -80,18 +80,18 @@ class RocksStore(StoredLogs):
         self.parity = ParityFiles(self._directory.database)
         opened = self._open(node, self.tuning)
         super().__init__(opened.database)
-        self._marker = opened.marker
-        self._settled_at = time.monotonic()
+        self._sync_checkpoint = opened.marker
+        self._checkpoint_synced_at = time.monotonic()
         self._closed = False
-        self._tails = Tails(opened.database)
+        self._tails = LogEndCache(opened.database)
         self._generations: dict[GroupId, Generation] = {
             row.group: row.generation for row in read_replicas(opened.database)
         }
-        self._dropped: list[Generation] = []
-        self._compacting_dropped = threading.Lock()
+        self._dropped_generations: list[Generation] = []
+        self._compact_dropped_lock = threading.Lock()
         self.tail_sizes = TailSizes()
         self.has_segments = opened.disk.has_segments
-        self._term = opened.marker.mark.term
+        self._highest_term = opened.marker.mark.term
         self._groups = opened.marker.mark.groups
         self.suspect_reason = opened.suspect_reason
         """A readable reason why this open found the disk suspect, or None."""
@@ -138,11 +138,11 @@ class RocksStore(StoredLogs):
                 self._generations.pop(group, None)
             else:
                 self._generations[group] = generation
-        self._dropped += builder.dropped
+        self._dropped_generations += builder.dropped
         for generation, size in builder.appended.items():
             self.tail_sizes.note_appended(generation, size)
-        if builder.term > self._term:
-            self._term = builder.term
+        if builder.term > self._highest_term:
+            self._highest_term = builder.term
         if builder.groups > self._groups:
             self._groups = builder.groups
 
@@ -153,18 +153,18 @@ class RocksStore(StoredLogs):
         acknowledgement. It is synced at once if its upper bounds on terms or groups were raised; see the README.
         """
         sequence = self._database.sequence
-        mark = self._marker.mark
+        mark = self._sync_checkpoint.mark
         if sequence == mark.sequence:
             self.settle()
             return
-        if not mark.covers(self._term, self._groups):
+        if not mark.covers(self._highest_term, self._groups):
             # Sync the bounds first: a vote in this term, or in this group, may be sent as soon as the sync is done.
-            self._note(mark.sequence)
+            self._write_sync_checkpoint(mark.sequence)
             self.settle()
-        elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:
+        elif time.monotonic() - self._checkpoint_synced_at >= SETTLE_EVERY_S:
             self.settle()
         self._database.sync()
-        self._note(sequence)
+        self._write_sync_checkpoint(sequence)
 
     def next_index(self, generation: Generation) -> LogIndex | None:
         return self._tails.get(generation).next_index
@@ -190,14 +190,14 @@ class RocksStore(StoredLogs):
     def settle(self) -> None:
         self._database.check()
         try:
-            self._marker.settle()
-            self._settled_at = time.monotonic()
+            self._sync_checkpoint.settle()
+            self._checkpoint_synced_at = time.monotonic()
         except OSError as error:
             raise self._database.fail(
                 "the sync checkpoint (the file that records the last synced write) cannot be synced", error
             ) from error
 
-    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNodeValue]) -> None:
         mark_all_suspect(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
 
     @property
@@ -206,11 +206,11 @@ class RocksStore(StoredLogs):
         return self._database.unflushed_bytes
 
     @property
-    def pending_bytes(self) -> int:
+    def required_headroom_bytes(self) -> int:
         """The disk space that the store may still need without any new record: for its memtables, for rewriting the
         state and the compacted segments, and for its reserve. Raises StorageError."""
         rewritten = sum(map(self._database.table_bytes, _REWRITTEN_FAMILIES))
-        working = min(rewritten, self.tuning.compaction_bytes + self.tuning.wal_total)
+        working = min(rewritten, self.tuning.max_compaction_bytes + self.tuning.wal_total)
         return self.unflushed_bytes + working + self.reserve.missing_bytes
 
     @property
@@ -268,7 +268,7 @@ class RocksStore(StoredLogs):
         self.compact_dropped()
         for family in LOG_FAMILIES:
             self._database.compact(family)
-        self._database.collect_blobs(Family.PAYLOAD, spare, are_blobs_disabled=self.has_segments)
+        self._database.collect_blob_garbage(Family.PAYLOAD, spare, are_blobs_disabled=self.has_segments)
         for family in _REWRITTEN_FAMILIES:
             if self._compaction_bytes(family) <= spare:
                 self._database.compact_in_steps(family)
@@ -279,30 +279,30 @@ class RocksStore(StoredLogs):
         self.flush(LOG_FAMILIES)
         for family in LOG_FAMILIES:
             self._database.compact(family)
-        self._database.collect_blobs(
+        self._database.collect_blob_garbage(
             Family.PAYLOAD, min(spare, self.garbage_bytes), are_blobs_disabled=self.has_segments
         )
 
     def compact_dropped(self) -> None:
         """Return the space that the state and the compacted segments of dropped replicas take, if it may be much.
         Raises the same errors as `reclaim`."""
-        with self._compacting_dropped:
-            dropped = self._dropped[:]
+        with self._compact_dropped_lock:
+            dropped = self._dropped_generations[:]
             for family in _REWRITTEN_FAMILIES if dropped else ():
                 if self._database.file_bytes(family) > self.tuning.small_memtable:
                     self.flush([family])
                     self._make_room(self._compaction_bytes(family))  # It may well need less, so it is tried anyway.
                     for generation in sorted(dropped):
                         self._database.compact(family, *generation_range(generation))
-            del self._dropped[: len(dropped)]  # only now, so that a failed attempt is repeated
+            del self._dropped_generations[: len(dropped)]  # only now, so that a failed attempt is repeated
 
     @property
-    def has_dropped(self) -> bool:
+    def has_dropped_replicas(self) -> bool:
         """Whether a replica was dropped since the last `compact_dropped`."""
-        return bool(self._dropped)
+        return bool(self._dropped_generations)
 
     def _compaction_bytes(self, family: Family) -> int:
-        return min(self._database.table_bytes(family), self.tuning.compaction_bytes)
+        return min(self._database.table_bytes(family), self.tuning.max_compaction_bytes)
 
     def _make_room_to_flush(self) -> bool:
         size = self.unflushed_bytes
@@ -315,10 +315,10 @@ class RocksStore(StoredLogs):
         except OSError as error:
             raise self._database.fail("the reserved disk space cannot be released", error) from error
 
-    def _note(self, sequence: int) -> None:
-        mark = MarkerRecord(self._marker.mark.boot_count, sequence, self._term, self._groups)
+    def _write_sync_checkpoint(self, sequence: int) -> None:
+        mark = SyncCheckpointRecord(self._sync_checkpoint.mark.boot_count, sequence, self._highest_term, self._groups)
         try:
-            self._marker.note(mark)
+            self._sync_checkpoint.write_record(mark)
         except OSError as error:
             raise self._database.fail(
                 "the sync checkpoint (the file that records the last synced write) cannot be written", error
@@ -331,7 +331,7 @@ class RocksStore(StoredLogs):
         self._closed = True
         with ExitStack() as stack:
             stack.callback(self._directory.release)
-            stack.callback(self._marker.close)
+            stack.callback(self._sync_checkpoint.close)
             if self._database.usable:
                 stack.callback(self.parity.catch_up)
             stack.callback(self._database.close)

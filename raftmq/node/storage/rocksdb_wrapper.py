@@ -41,7 +41,7 @@ from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOpt
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRepaired, StorageStalled
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity.files import ParityFiles
-from raftmq.node.storage.resource_exhaustion import check_room, is_io_error, is_shortage, storage_error
+from raftmq.node.storage.resource_exhaustion import check_free_space, is_io_error, is_shortage, storage_error
 from raftmq.node.storage.rocksdb_options import (
     Tuning,
     database_options,
@@ -49,7 +49,7 @@ from raftmq.node.storage.rocksdb_options import (
     forced_compaction_options,
     write_options,
 )
-from raftmq.node.storage.write_throttling import Pace
+from raftmq.node.storage.write_throttling import WritePacer
 
 _OF_THE_BINDING = "rocksdict-config.json"
 
@@ -102,19 +102,19 @@ class Batch:
     """A write batch, whose changes are applied atomically, in order, and only once."""
 
     def __init__(self, handles: dict[Family, ColumnFamily]) -> None:
-        self._handles = handles
+        self._column_families = handles
         self.raw = WriteBatch(raw_mode=True)
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
-        self.raw.put(key, value, self._handles[family])
+        self.raw.put(key, value, self._column_families[family])
 
     def delete(self, family: Family, key: bytes) -> None:
-        self.raw.delete(key, self._handles[family])
+        self.raw.delete(key, self._column_families[family])
 
     def delete_range(self, family: Family, begin: bytes, end: bytes) -> None:
         """Delete every key in [begin, end), which must not be empty or inverted."""
         assert begin < end, f"inverted range in {family}: {begin.hex()} .. {end.hex()}"
-        self.raw.delete_range(begin, end, self._handles[family])
+        self.raw.delete_range(begin, end, self._column_families[family])
 
 
 T = TypeVar("T")
@@ -143,9 +143,9 @@ class Cursor:
         is_bulk: bool = False,
     ) -> None:
         assert begin <= end, f"inverted range: {begin.hex()} .. {end.hex()}"
-        self._gate = gate
+        self._database_lock = gate
         self._repair = repair
-        self._last: bytes | None = None
+        self._last_key: bytes | None = None
         self._begin = begin
         self._end = end
         self._backwards = backwards
@@ -154,25 +154,25 @@ class Cursor:
         self._options.set_max_skippable_internal_keys(skips_max)
         self._options.fill_cache(not is_bulk)  # type: ignore[call-arg]
         self._iterator: RdictIter | None = table.iter(self._options)
-        self._target: bytes | None = begin
+        self._pending_seek_key: bytes | None = begin
         """Where the next step seeks to, or None to advance one row. Seeking is deferred because it reads the value."""
 
     def next(self) -> Row | None:
         """Return the next key-value pair, or None at the end. Raises StorageError."""
-        with self._gate:
+        with self._database_lock:
             if self._iterator is None:
                 raise StorageError("the RocksDB store was closed during a scan")
             try:
                 return self._step(self._iterator)
             except Exception as error:  # noqa: BLE001  the binding has no classes of errors
-                again = partial(self._step_again, self._iterator)
+                again = partial(self._retry_step, self._iterator)
                 return _repair_and_repeat(again, error, self._repair, "a RocksDB scan failed")
 
     def seek(self, key: bytes) -> None:
         """Continue with the first key at or after `key`."""
         assert self._begin <= key
         assert not self._backwards
-        self._target = key
+        self._pending_seek_key = key
 
     def __iter__(self) -> Iterator[Row]:
         while (row := self.next()) is not None:
@@ -182,23 +182,23 @@ class Cursor:
         """Release the RocksDB iterator. The caller must hold the database's lock."""
         self._iterator = None
 
-    def _step_again(self, iterator: RdictIter) -> Row | None:
+    def _retry_step(self, iterator: RdictIter) -> Row | None:
         """Repeat a failed step. The iterator keeps its view of the data."""
         iterator.seek(_AFTER_ALL_KEYS)  # It remembers the error of a block until it has left that block.
-        if self._target is None:
-            assert self._last is not None
-            iterator.seek(self._last)
+        if self._pending_seek_key is None:
+            assert self._last_key is not None
+            iterator.seek(self._last_key)
             iterator.status()
         return self._step(iterator)
 
     def _step(self, iterator: RdictIter) -> Row | None:
-        if self._target is not None:
+        if self._pending_seek_key is not None:
             if self._backwards:
                 iterator.seek_to_last()
             else:
-                iterator.seek(self._target)
+                iterator.seek(self._pending_seek_key)
             iterator.status()
-            self._target = None
+            self._pending_seek_key = None
         elif not iterator.valid():
             return None
         elif self._backwards:
@@ -215,7 +215,7 @@ class Cursor:
             raise StorageError(
                 f"a RocksDB scan of {self._begin.hex()} .. {self._end.hex()} returned the out-of-range key {key.hex()}"
             )
-        self._last = key
+        self._last_key = key
         return key, iterator.value()
 
 
@@ -266,33 +266,33 @@ class Database:
         self._cache_bytes = tuning.block_cache
         self._inline_bytes_max = tuning.data_memtable
         self._caches = {family: Cache(self._cache_bytes) for family in Family}
-        self._links = linked_copy(path) if read_only else None
+        self._linked_copy_directory = linked_copy(path) if read_only else None
         self.repaired_copies: list[str] = []
         """The names of the damaged files that are read from repaired copies."""
         try:
-            if repair_copies and self._links is not None:
-                self.repaired_copies = ParityFiles(path).repair_copies(Path(self._links.name))
+            if repair_copies and self._linked_copy_directory is not None:
+                self.repaired_copies = ParityFiles(path).repair_copies(Path(self._linked_copy_directory.name))
             access = AccessType.read_only(False) if read_only else AccessType.read_write()
             options = database_options(tuning, create=create, whole=whole)
-            place = str(path) if self._links is None else self._links.name
+            place = str(path) if self._linked_copy_directory is None else self._linked_copy_directory.name
             self._rocks = Rdict(place, options, family_options(tuning, self._caches), access)
             self._tables = {family: self._rocks.get_column_family(family.value) for family in Family}
             self._handles = {family: self._rocks.get_column_family_handle(family.value) for family in Family}
         except Exception as error:
-            if self._links is not None:
-                self._links.cleanup()
+            if self._linked_copy_directory is not None:
+                self._linked_copy_directory.cleanup()
             if "Corruption" in str(error) and not is_io_error(error):
                 raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
             raise storage_error(f"RocksDB cannot open {path}", error) from error
         self._write_options = write_options()
         self._syncing, self._compacting = threading.Lock(), threading.Lock()
-        self._gate = threading.Lock()
+        self._access_lock = threading.Lock()
         # Weak, so that a scan that was created but never started pins nothing once it is unreferenced.
         self._cursors: WeakSet[Cursor] = WeakSet()
         self._failure: StorageError | StorageExhausted | None = None
         self._closed = False
         self._path = path
-        self._pace = Pace(self._delayed_rate)
+        self._write_pacer = WritePacer(self._delayed_rate)
 
     # -- state -------------------------------------------------------------------------------------------------
 
@@ -329,7 +329,7 @@ class Database:
     def batch(self) -> Batch:
         """Return a new write batch. Raises StorageStalled while RocksDB is throttling writes."""
         self.check()
-        if wait_s := self._pace.wait_s():
+        if wait_s := self._write_pacer.wait_s():
             raise StorageStalled("RocksDB is throttling writes because its compactions are behind", wait_s)
         return Batch(self._handles)
 
@@ -343,7 +343,7 @@ class Database:
         size = batch.raw.size_in_bytes()
         if not wait:
             try:
-                check_room(self._path, size)
+                check_free_space(self._path, size)
             except StorageStalled:
                 if not make_room(size):
                     raise
@@ -351,10 +351,10 @@ class Database:
             self._rocks.write(batch.raw, None if wait else self._write_options)
         except Exception as error:
             if "Write stall" in str(error):
-                self._pace.note_rejected(size)
-                raise StorageStalled(str(error), self._pace.wait_s() or STALL_PAUSE_S) from error
+                self._write_pacer.note_rejected(size)
+                raise StorageStalled(str(error), self._write_pacer.wait_s() or STALL_PAUSE_S) from error
             raise self.fail("a write failed", error) from error
-        self._pace.note_accepted(size)
+        self._write_pacer.note_accepted(size)
 
     def sync(self) -> None:
         """Make every write durable; other threads run meanwhile. Raises StorageError.
@@ -389,7 +389,7 @@ class Database:
     def compact(self, family: Family, begin: bytes | None = None, end: bytes | None = None) -> None:
         """Rewrite a column family's files without the deleted keys. Other threads keep running. Raises the same errors
         as ``flush``."""
-        with self._compaction(family) as table:
+        with self._guard_compaction(family) as table:
             table.compact_range(begin, end)
 
     def compact_in_steps(self, family: Family) -> None:
@@ -402,7 +402,7 @@ class Database:
         for begin, end in pairwise([None, *cuts, None]):
             self.compact(family, begin, end)
 
-    def collect_blobs(self, family: Family, copy_bytes_max: int, *, are_blobs_disabled: bool) -> None:
+    def collect_blob_garbage(self, family: Family, copy_bytes_max: int, *, are_blobs_disabled: bool) -> None:
         """Remove the oldest blob files if enough of their data is garbage, as the last ``compact`` has found.
 
         A blob file is removed only when none of its values is live, so up to `copy_bytes_max` bytes of live values are
@@ -418,7 +418,7 @@ class Database:
         after = {_AGE_CUTOFF: "0"}
         if are_blobs_disabled and live > self._inline_bytes_max:
             during["enable_blob_files"], after["enable_blob_files"] = "true", "false"
-        with self._compaction(family) as table:
+        with self._guard_compaction(family) as table:
             table.set_options(during)
             try:
                 table.compact_range(None, None, forced_compaction_options())
@@ -426,7 +426,7 @@ class Database:
                 table.set_options(after)
 
     @contextmanager
-    def _compaction(self, family: Family) -> Iterator[Rdict]:
+    def _guard_compaction(self, family: Family) -> Iterator[Rdict]:
         with self._compacting:
             self.check()
             try:
@@ -484,7 +484,7 @@ class Database:
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         """Return the value at `key`, or None. Raises StorageError."""
-        with self._gate:
+        with self._access_lock:
             value: bytes | None = self._look_up(family, key)
             return value
 
@@ -493,7 +493,7 @@ class Database:
         meanwhile. Raises StorageError."""
         values: list[bytes | None] = []
         for first in range(0, len(keys), LOOKUPS_AT_ONCE):
-            with self._gate:
+            with self._access_lock:
                 values += self._look_up(family, keys[first : first + LOOKUPS_AT_ONCE])
         return values
 
@@ -511,13 +511,13 @@ class Database:
 
     def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0, is_bulk: bool = False) -> Cursor:
         """Return a cursor over the current key-value pairs of a key range. The caller must pass it to ``release``."""
-        with self._gate:
+        with self._access_lock:
             return self._cursor(family, begin, end, skips_max=skips_max, is_bulk=is_bulk)
 
     @contextmanager
     def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
         """Provide a cursor over the current key-value pairs of a key range for the duration of a block."""
-        with self._gate:
+        with self._access_lock:
             cursor = self._cursor(family, begin, end, backwards=backwards)
         try:
             yield cursor
@@ -525,12 +525,12 @@ class Database:
             self.release(cursor)
 
     @contextmanager
-    def scans(self, ranges: Sequence[Range]) -> Iterator[list[Cursor]]:
+    def scan_ranges(self, ranges: Sequence[Range]) -> Iterator[list[Cursor]]:
         """Provide cursors over several ranges, all as of one instant, for the duration of a block.
 
         Each cursor is a snapshot of its own family only, so they are recreated until no write has come in between.
         """
-        with self._gate:
+        with self._access_lock:
             cursors = self._consistent_cursors(ranges)
         try:
             yield cursors
@@ -540,7 +540,7 @@ class Database:
 
     def release(self, cursor: Cursor) -> None:
         """Release the resources that a cursor holds. This is idempotent."""
-        with self._gate:
+        with self._access_lock:
             cursor.drop()
             self._cursors.discard(cursor)
 
@@ -566,7 +566,7 @@ class Database:
     ) -> Cursor:
         self.check()
         cursor = Cursor(
-            self._gate,
+            self._access_lock,
             self._tables[family],
             self._repair_for_read,
             begin,
@@ -596,7 +596,7 @@ class Database:
 
     def _release_handles(self) -> None:
         """Release all handles. The column family objects are dropped, not closed, because closing one flushes it."""
-        with self._gate:
+        with self._access_lock:
             self._closed = True
             for cursor in self._cursors:
                 cursor.drop()
@@ -607,8 +607,8 @@ class Database:
             del self._rocks
             try:
                 rocks.close()
-                if self._links is not None:
-                    self._links.cleanup()
+                if self._linked_copy_directory is not None:
+                    self._linked_copy_directory.cleanup()
             except Exception as error:
                 # After a failed write, close reports that known failure again.
                 if self._failure is None:

@@ -25,7 +25,7 @@ from raftmq.core.records.log_entry import CHAIN_BYTES, CorruptEntry, LogEntry, c
 from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.core.records.state_machine import TopicKind, parse_strictly
 from raftmq.internal.v1 import peer_pb2, storage_pb2
-from raftmq.node.io_interfaces import Anchor, LostTail, ReplicaRow, StorageError
+from raftmq.node.io_interfaces import LogAnchor, LostWritesRecord, ReplicaRow, StorageError
 
 
 class UnknownFormat(StorageError):
@@ -54,7 +54,7 @@ def encode_replica(row: ReplicaRow) -> bytes:
         group=row.group,
         generation=row.generation,
         term=row.hard_state.term,
-        vote=None if row.hard_state.vote is None else _encode_id(row.hard_state.vote),
+        vote=None if row.hard_state.vote is None else _encode_replica_id(row.hard_state.vote),
         commit_index=row.commit_index,
         raft_start=row.raft_start,
         anchor_term=row.anchor.term,
@@ -93,15 +93,15 @@ def decode_replica(value: bytes) -> ReplicaRow:
             f"the running checksum of a replica's log must be {CHAIN_BYTES} bytes long, but this one has "
             f"{len(message.anchor_chain)}"
         )
-    vote = _decode_id(message.vote) if message.HasField("vote") else None
+    vote = _decode_replica_id(message.vote) if message.HasField("vote") else None
     return ReplicaRow(
         group=GroupId(message.group),
         generation=Generation(message.generation),
         hard_state=HardState(Term(message.term), vote),
-        memberships=_memberships(message),
+        memberships=_decode_memberships(message),
         commit_index=LogIndex(message.commit_index),
         raft_start=LogIndex(message.raft_start),
-        anchor=Anchor(
+        anchor=LogAnchor(
             term=Term(message.anchor_term),
             chain=message.anchor_chain,
             offset=Offset(message.anchor_offset),
@@ -112,11 +112,11 @@ def decode_replica(value: bytes) -> ReplicaRow:
         suspect=message.suspect,
         installing=Generation(message.installing) if message.installing else None,
         damaged=Generation(message.damaged) if message.damaged else None,
-        kind=_kind(message.kind),
+        kind=_decode_topic_kind(message.kind),
     )
 
 
-def _kind(number: int) -> TopicKind:
+def _decode_topic_kind(number: int) -> TopicKind:
     try:
         return TopicKind(number)
     except ValueError:
@@ -125,25 +125,25 @@ def _kind(number: int) -> TopicKind:
         ) from None
 
 
-def _memberships(message: storage_pb2.ReplicaRow) -> tuple[tuple[LogIndex, Membership], ...]:
+def _decode_memberships(message: storage_pb2.ReplicaRow) -> tuple[tuple[LogIndex, Membership], ...]:
     try:
-        return tuple((LogIndex(item.index), _membership(item)) for item in message.memberships)
+        return tuple((LogIndex(item.index), _decode_stored_membership(item)) for item in message.memberships)
     except CorruptEntry as error:
         raise StorageError(f"a replica's stored metadata has an invalid Raft configuration: {error}") from error
 
 
-def _membership(item: storage_pb2.IndexedMembership) -> Membership:
+def _decode_stored_membership(item: storage_pb2.IndexedMembership) -> Membership:
     """Decode a Raft configuration. It is empty for a new replica that has not yet received one."""
     if item.index == 0 and item.membership == peer_pb2.Membership():
         return Membership(frozenset())
     return membership_from_proto(item.membership)
 
 
-def _encode_id(replica: ReplicaId) -> peer_pb2.ReplicaId:
+def _encode_replica_id(replica: ReplicaId) -> peer_pb2.ReplicaId:
     return peer_pb2.ReplicaId(node=replica.node, store=replica.store)
 
 
-def _decode_id(message: peer_pb2.ReplicaId) -> ReplicaId:
+def _decode_replica_id(message: peer_pb2.ReplicaId) -> ReplicaId:
     return ReplicaId(NodeId(message.node), StoreId(message.store))
 
 
@@ -170,7 +170,7 @@ class OffsetRow:
     header: bytes
 
 
-def encode_offset(entry: LogEntry) -> bytes:
+def encode_offset_row(entry: LogEntry) -> bytes:
     """Encode the offset index entry for a batch in the log."""
     body = (
         _OFFSET.pack(
@@ -181,7 +181,7 @@ def encode_offset(entry: LogEntry) -> bytes:
     return body + _CRC.pack(crc32c(body))
 
 
-def decode_offset(value: bytes) -> OffsetRow:
+def decode_offset_row(value: bytes) -> OffsetRow:
     """Decode an offset index entry from the ``offsets`` column family. Raises StorageError."""
     if len(value) < _OFFSET.size + _CRC.size:
         raise StorageError(f"a stored offset index entry of {len(value)} bytes is too short")
@@ -208,7 +208,7 @@ class DiskIdentity:
     node: NodeId
     store_id: StoreId
     boot_count: BootCount
-    lost: LostTail | None = None
+    lost: LostWritesRecord | None = None
     has_segments: bool = False
 
 
@@ -241,5 +241,5 @@ def decode_identity(value: bytes) -> DiskIdentity:
     if _CRC.unpack_from(value, len(body))[0] != crc32c(body):
         raise StorageError("the data directory's stored node identity is corrupt: checksum mismatch")
     fmt, node, store, boot, is_lost, group, term = _IDENTITY.unpack(body)
-    lost = LostTail(GroupId(group), Term(term)) if is_lost else None
+    lost = LostWritesRecord(GroupId(group), Term(term)) if is_lost else None
     return DiskIdentity(NodeId(node), StoreId(store), BootCount(boot), lost, fmt == SEGMENTED_STORE_FORMAT)

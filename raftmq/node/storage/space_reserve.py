@@ -31,25 +31,25 @@ class SpaceReserve:
     def __init__(self, database: Path, size: int) -> None:
         self._database = database
         self._part_bytes = size // PARTS
-        self._parts = [database / DIRECTORY / str(number) for number in range(PARTS)]
-        self._missing = {part for part in self._parts if _allocated_bytes(part) < self._part_bytes}
+        self._part_paths = [database / DIRECTORY / str(number) for number in range(PARTS)]
+        self._missing_parts = {part for part in self._part_paths if _allocated_bytes(part) < self._part_bytes}
         self._lock = threading.Lock()
 
     @property
     def missing_bytes(self) -> int:
         """The bytes that `refill` would take."""
-        return len(self._missing) * self._part_bytes
+        return len(self._missing_parts) * self._part_bytes
 
     def release(self, needed_bytes: int) -> bool:
         """Release as much as it takes to have `needed_bytes` free, and return whether they are. Raises OSError."""
         with self._lock:
             missing_before = self.missing_bytes
-            for part in self._parts:
+            for part in self._part_paths:
                 if free_bytes(self._database) >= needed_bytes:
                     break
                 with suppress(FileNotFoundError):
-                    _free(part)
-                self._missing.add(part)
+                    _truncate_and_remove(part)
+                self._missing_parts.add(part)
             if self.missing_bytes > missing_before:
                 _log.info("reserved disk space released", missing_bytes=self.missing_bytes)
             return free_bytes(self._database) >= needed_bytes
@@ -63,9 +63,9 @@ class SpaceReserve:
                 if not self.missing_bytes or free_bytes(self._database) < self.missing_bytes + PARTS * self._part_bytes:
                     return
                 (self._database / DIRECTORY).mkdir(mode=0o700, exist_ok=True)
-                for part in sorted(self._missing):
+                for part in sorted(self._missing_parts):
                     _allocate(part, self._part_bytes)
-                    self._missing.remove(part)
+                    self._missing_parts.remove(part)
             except (OSError, AttributeError) as error:  # Only Linux has fallocate.
                 if not is_shortage(error):  # otherwise the next call tries again
                     _log.info("no disk space can be reserved", reason=str(error))
@@ -79,7 +79,7 @@ def _allocated_bytes(path: Path) -> int:
         return 0
 
 
-def _free(path: Path) -> None:
+def _truncate_and_remove(path: Path) -> None:
     """Remove a part. Truncating it returns its space at once, whereas XFS frees a removed file in the background."""
     with suppress(OSError):
         os.truncate(path, 0)

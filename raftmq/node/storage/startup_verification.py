@@ -22,9 +22,9 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, NodeId, StoreId, Term
 from raftmq.node.io_interfaces import ReplicaRow, StorageError, StorageRefused
 from raftmq.node.storage.data_directory import DataDirectory
-from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
+from raftmq.node.storage.keys import IDENTITY_KEY, Family, decode_key_group, replica_metadata_key
 from raftmq.node.storage.log_reader import StoredLogs
-from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot
+from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot_count
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
@@ -39,9 +39,14 @@ from raftmq.node.storage.row_codec import (
 )
 from raftmq.node.storage.segment_directory import check_segment_directory
 from raftmq.node.storage.segments.catalog import Catalog
-from raftmq.node.storage.sync_checkpoint import Marker, MarkerLost, MarkerRecord, read_marker
+from raftmq.node.storage.sync_checkpoint import (
+    MarkerLost,
+    SyncCheckpointFile,
+    SyncCheckpointRecord,
+    read_sync_checkpoint,
+)
 
-FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
+FOUNDING = SyncCheckpointRecord(BootCount(0), 0, Term(0), 0)
 """The sync checkpoint record of a directory whose first open has not completed."""
 
 _START_OVER = (
@@ -54,7 +59,7 @@ class OpenedDirectory:
     """An open data directory. ``suspect_reason`` is None if no synced writes are missing."""
 
     database: Database
-    marker: Marker
+    marker: SyncCheckpointFile
     disk: DiskIdentity
     suspect_reason: str | None
 
@@ -64,16 +69,16 @@ class _CheckpointContent:
     """The content of the sync checkpoint file at open. If ``mark`` is None, ``problem`` says why it is lost."""
 
     store_id: StoreId
-    mark: MarkerRecord | None
+    mark: SyncCheckpointRecord | None
     problem: str | None = None
 
 
 def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: ParityFiles) -> OpenedDirectory:
     """Open the database and the sync checkpoint file of a data directory. Raises StorageRefused, StorageError or
     OSError, and then leaves nothing open."""
-    marker = _find(directory)
+    marker = _read_or_create_checkpoint(directory)
     founding = marker.mark == FOUNDING
-    parity.prepare_open()
+    parity.repair_before_open()
     try:
         database = Database(directory.database, tuning, create=founding, parity=parity)
     except StorageError:
@@ -81,10 +86,10 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: Pa
             raise
         database = Database(directory.database, tuning, create=False, parity=parity)
     try:
-        before = _identify(database, directory, node, marker)
+        before = _load_disk_identity(database, directory, node, marker)
         if before.has_segments:
             database.set_options(Family.PAYLOAD, segmented_payload_options(tuning))
-        return _boot(database, directory, before, marker)
+        return _check_loss_and_record_boot(database, directory, before, marker)
     except BaseException:
         database.close(flush=False)
         raise
@@ -103,22 +108,23 @@ def read_replicas(database: Database) -> list[ReplicaRow]:
             except UnknownFormat:
                 raise
             except StorageError as error:
-                raise StorageError(f"Raft group {key_group(key)}: {error}") from error
-            if key_group(key) != row.group:
+                raise StorageError(f"Raft group {decode_key_group(key)}: {error}") from error
+            if decode_key_group(key) != row.group:
                 raise StorageError(
-                    f"the replica metadata stored for Raft group {key_group(key)} belongs to Raft group {row.group}"
+                    f"the replica metadata stored for Raft group {decode_key_group(key)} belongs to Raft group "
+                    f"{row.group}"
                 )
             rows.append(row)
     return rows
 
 
-def _find(directory: DataDirectory) -> _CheckpointContent:
-    if not directory.has_marker and not directory.has_database:
+def _read_or_create_checkpoint(directory: DataDirectory) -> _CheckpointContent:
+    if not directory.has_sync_checkpoint and not directory.has_database:
         store_id = StoreId(secrets.randbits(63) or 1)
-        Marker(directory.marker, store_id, FOUNDING).close()
+        SyncCheckpointFile(directory.marker, store_id, FOUNDING).close()
         return _CheckpointContent(store_id, FOUNDING)
     try:
-        marker = _CheckpointContent(*read_marker(directory.marker))
+        marker = _CheckpointContent(*read_sync_checkpoint(directory.marker))
     except MarkerLost as problem:
         marker = _CheckpointContent(StoreId(0), None, str(problem))
     if marker.mark != FOUNDING and not directory.has_database:
@@ -129,7 +135,9 @@ def _find(directory: DataDirectory) -> _CheckpointContent:
     return marker
 
 
-def _identify(database: Database, directory: DataDirectory, node: NodeId, marker: _CheckpointContent) -> DiskIdentity:
+def _load_disk_identity(
+    database: Database, directory: DataDirectory, node: NodeId, marker: _CheckpointContent
+) -> DiskIdentity:
     """Return the disk's stored identity as the last open left it. On the first open its boot count is 0."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     if value is None:
@@ -181,14 +189,14 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
     """Write replica metadata and key-value pairs of the ``node`` column family durably, in one batch."""
     batch = database.batch()
     for row in replicas:
-        batch.put(Family.RAFT, group_key(row.group), encode_replica(row))
+        batch.put(Family.RAFT, replica_metadata_key(row.group), encode_replica(row))
     for key, value in node.items():
         batch.put(Family.NODE, key, value)
     database.write(batch, wait=True)
     database.sync()
 
 
-def _boot(
+def _check_loss_and_record_boot(
     database: Database, directory: DataDirectory, before: DiskIdentity, marker: _CheckpointContent
 ) -> OpenedDirectory:
     mark = marker.mark
@@ -201,7 +209,7 @@ def _boot(
     rows = _read_raft_state(database, directory, before)
     catalog = Catalog(StoredLogs(database))
     check_segment_directory(directory.segments, catalog, rows, has_lost_writes=problem is not None)
-    disk = replace(before, boot_count=next_boot(mark, before.boot_count))
+    disk = replace(before, boot_count=next_boot_count(mark, before.boot_count))
     raised = tuple[ReplicaRow, ...]()
     if problem is not None:
         suspicion = mark_suspect(rows, mark, before.lost)
@@ -210,7 +218,7 @@ def _boot(
     _write(database, raised, {IDENTITY_KEY: encode_identity(disk)})
     database.flush(Family.NODE)
     mark = first_mark(disk, mark, read_replicas(database), database.sequence)
-    return OpenedDirectory(database, Marker(directory.marker, disk.store_id, mark), disk, problem)
+    return OpenedDirectory(database, SyncCheckpointFile(directory.marker, disk.store_id, mark), disk, problem)
 
 
 def begin_initialization(path: Path, store_id: StoreId) -> None:
@@ -222,8 +230,8 @@ def begin_initialization(path: Path, store_id: StoreId) -> None:
     """
     directory = DataDirectory(path)
     try:
-        assert not directory.has_marker, f"{path} is a disk already"
+        assert not directory.has_sync_checkpoint, f"{path} is a disk already"
         assert not directory.has_database, f"{path} is a disk already"
-        Marker(directory.marker, store_id, FOUNDING).close()
+        SyncCheckpointFile(directory.marker, store_id, FOUNDING).close()
     finally:
         directory.release()

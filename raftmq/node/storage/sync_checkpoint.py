@@ -36,7 +36,7 @@ class MarkerLost(Exception):
     message says why."""
 
 
-class MarkerRecord(NamedTuple):
+class SyncCheckpointRecord(NamedTuple):
     """One record in the sync checkpoint file, which says how much of the database was synced. The records of one disk
     are ordered, and a later one compares as greater.
 
@@ -58,12 +58,12 @@ class MarkerRecord(NamedTuple):
         return GroupId(self.groups - 1) if self.groups else None
 
 
-def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
+def encode_checkpoint_record(store: StoreId, mark: SyncCheckpointRecord) -> bytes:
     body = _SLOT.pack(_MAGIC, _FORMAT, store, *mark)
     return body + _CRC.pack(crc32c(body))
 
 
-def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
+def decode_checkpoint_record(slot: bytes) -> tuple[StoreId, SyncCheckpointRecord]:
     """Decode one slot of the sync checkpoint file. Raises MarkerLost if it does not start with an intact record."""
     if len(slot) < _SLOT.size + _CRC.size:
         raise MarkerLost(f"a record in the sync checkpoint file is too short, at {len(slot)} bytes")
@@ -73,21 +73,21 @@ def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
     magic, fmt, store, boot, sequence, term, groups = _SLOT.unpack(body)
     if magic != _MAGIC or fmt != _FORMAT:
         raise MarkerLost(f"a record in the sync checkpoint file has the unknown format {magic!r} {fmt}")
-    return StoreId(store), MarkerRecord(BootCount(boot), sequence, Term(term), groups)
+    return StoreId(store), SyncCheckpointRecord(BootCount(boot), sequence, Term(term), groups)
 
 
-def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
+def read_sync_checkpoint(path: Path) -> tuple[StoreId, SyncCheckpointRecord]:
     """Return the store id and the newest record in the sync checkpoint file. Raises MarkerLost if there is no intact
     record, and OSError if the file cannot be read now."""
     try:
         content = path.read_bytes()
     except (FileNotFoundError, IsADirectoryError) as error:
         raise MarkerLost(f"the sync checkpoint cannot be read: {error.strerror}") from error
-    marks: list[tuple[MarkerRecord, StoreId]] = []
+    marks: list[tuple[SyncCheckpointRecord, StoreId]] = []
     problems: list[str] = []
     for at in (0, SLOT_BYTES):
         try:
-            store, mark = decode_mark(content[at : at + SLOT_BYTES])
+            store, mark = decode_checkpoint_record(content[at : at + SLOT_BYTES])
         except MarkerLost as problem:
             problems.append(str(problem))
         else:
@@ -98,25 +98,25 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
     return store, mark
 
 
-class Marker:
-    """The open sync checkpoint file, which records how much of the database was synced. ``note`` writes a record
-    without syncing it, and ``settle`` makes it durable.
+class SyncCheckpointFile:
+    """The open sync checkpoint file, which records how much of the database was synced. ``write_record`` writes a
+    record without syncing it, and ``settle`` makes it durable.
 
-    Invariant: at most one slot is not durable, and ``note`` only ever writes to that one; the other holds the newest
-    durable mark.
+    Invariant: at most one slot is not durable, and ``write_record`` only ever writes to that one; the other holds the
+    newest durable mark.
     """
 
-    def __init__(self, path: Path, store: StoreId, mark: MarkerRecord) -> None:
+    def __init__(self, path: Path, store: StoreId, mark: SyncCheckpointRecord) -> None:
         """Durably create the sync checkpoint file with the record `mark`, replacing any existing file. Raises
         OSError."""
         self._store = store
-        self._slot = 1
-        self._pending = False
+        self._write_slot = 1
+        self._has_unsynced_record = False
         self.mark = mark
         temporary = path.with_name(path.name + ".new")
         self._descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            slot = encode_mark(store, mark).ljust(SLOT_BYTES, b"\0")
+            slot = encode_checkpoint_record(store, mark).ljust(SLOT_BYTES, b"\0")
             os.pwrite(self._descriptor, slot + slot, 0)
             os.fsync(self._descriptor)
             temporary.replace(path)
@@ -125,21 +125,21 @@ class Marker:
             os.close(self._descriptor)
             raise
 
-    def note(self, mark: MarkerRecord) -> None:
+    def write_record(self, mark: SyncCheckpointRecord) -> None:
         """Write the record `mark` to the sync checkpoint file without syncing it. It must not be older than the
         previous record. Raises OSError."""
         assert mark >= self.mark, f"{mark} is older than {self.mark}"
-        os.pwrite(self._descriptor, encode_mark(self._store, mark), self._slot * SLOT_BYTES)
+        os.pwrite(self._descriptor, encode_checkpoint_record(self._store, mark), self._write_slot * SLOT_BYTES)
         self.mark = mark
-        self._pending = True
+        self._has_unsynced_record = True
 
     def settle(self) -> None:
         """Sync the last record of the sync checkpoint file to disk, unless it is already durable. Raises OSError."""
-        if not self._pending:
+        if not self._has_unsynced_record:
             return
         os.fdatasync(self._descriptor)
-        self._pending = False
-        self._slot = 1 - self._slot
+        self._has_unsynced_record = False
+        self._write_slot = 1 - self._write_slot
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -28,9 +28,9 @@ from raftmq.node.storage.keys import (
     IDENTITY_KEY,
     REPLICA_FAMILIES,
     Family,
+    decode_key_group,
     decode_number,
     generation_range,
-    key_group,
 )
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.lost_write_detection import detect_loss
@@ -39,7 +39,7 @@ from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import DiskIdentity, UnknownFormat, decode_identity, decode_replica
 from raftmq.node.storage.segments.files import DirectoryFiles, Files
 from raftmq.node.storage.segments.logs import SegmentedLogs
-from raftmq.node.storage.sync_checkpoint import SLOT_BYTES, MarkerLost, decode_mark, read_marker
+from raftmq.node.storage.sync_checkpoint import SLOT_BYTES, MarkerLost, decode_checkpoint_record, read_sync_checkpoint
 from raftmq.node.storage.verify_log import LogReport, check_replica
 
 
@@ -70,13 +70,13 @@ class Report:
     findings: list[Finding] = field(default_factory=list)
 
     @property
-    def is_sound(self) -> bool:
+    def has_no_errors(self) -> bool:
         return all(finding.severity is Severity.NOTE for finding in self.findings)
 
     def add_error(self, place: str, text: str) -> None:
         self.findings.append(Finding(Severity.ERROR, place, text))
 
-    def note(self, place: str, text: str) -> None:
+    def add_note(self, place: str, text: str) -> None:
         self.findings.append(Finding(Severity.NOTE, place, text))
 
 
@@ -90,14 +90,14 @@ def verify(path: Path) -> Report:
         raise StorageRefused(f"there is no directory {path}")
     directory = DataDirectory(path, create=False)
     try:
-        if not directory.has_marker and not directory.has_database:
+        if not directory.has_sync_checkpoint and not directory.has_database:
             raise StorageRefused(
                 f"{path} is not a raftmq data directory: it contains neither a sync checkpoint nor a database"
             )
         report = Report(path)
         for problem in directory.problems():
-            report.note("directory", problem)
-        _check(directory, report)
+            report.add_note("directory", problem)
+        _check_data_directory(directory, report)
     except (UnknownFormat, StorageExhausted, OSError) as reason:
         raise StorageRefused(f"{path} cannot be checked: {reason}") from reason
     finally:
@@ -105,7 +105,7 @@ def verify(path: Path) -> Report:
     return report
 
 
-def _check(directory: DataDirectory, report: Report) -> None:
+def _check_data_directory(directory: DataDirectory, report: Report) -> None:
     try:
         database = Database(directory.database, Tuning(), create=False, read_only=True, repair_copies=True)
     except StorageError as error:
@@ -116,15 +116,15 @@ def _check(directory: DataDirectory, report: Report) -> None:
             "database", f"{name} is damaged, but the node can repair it: start it with this data directory"
         )
     try:
-        report.identity = _identity(database, report)
-        _check_marker(directory, database, report)
+        report.identity = _check_identity(database, report)
+        _check_sync_checkpoint(directory, database, report)
         _check_replicas(database, DirectoryFiles(directory.segments), report)
     finally:
         database.close(flush=False)
-    _check_end(directory, report, is_damaged=bool(database.repaired_copies))
+    _check_wal_end(directory, report, is_damaged=bool(database.repaired_copies))
 
 
-def _identity(database: Database, report: Report) -> DiskIdentity | None:
+def _check_identity(database: Database, report: Report) -> DiskIdentity | None:
     try:
         value = database.get(Family.NODE, IDENTITY_KEY)
         if value is None:
@@ -138,18 +138,20 @@ def _identity(database: Database, report: Report) -> DiskIdentity | None:
         return None
 
 
-def _check_marker(directory: DataDirectory, database: Database, report: Report) -> None:
+def _check_sync_checkpoint(directory: DataDirectory, database: Database, report: Report) -> None:
     try:
-        store_id, mark = read_marker(directory.marker)
+        store_id, mark = read_sync_checkpoint(directory.marker)
     except MarkerLost as problem:
         report.add_error("marker", f"{problem}: cannot check whether synced writes are missing")
         return
     content = directory.marker.read_bytes()
     for number, at in enumerate((0, SLOT_BYTES), start=1):
         try:
-            decode_mark(content[at : at + SLOT_BYTES])
+            decode_checkpoint_record(content[at : at + SLOT_BYTES])
         except MarkerLost as problem:
-            report.note("marker", f"slot {number}: {problem}; the other slot is intact, which is normal after a crash")
+            report.add_note(
+                "marker", f"slot {number}: {problem}; the other slot is intact, which is normal after a crash"
+            )
     identity = report.identity
     if identity is None:
         return
@@ -161,7 +163,7 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
         report.add_error("database", f"synced writes are missing: {lost}")
 
 
-def _check_end(directory: DataDirectory, report: Report, *, is_damaged: bool) -> None:
+def _check_wal_end(directory: DataDirectory, report: Report, *, is_damaged: bool) -> None:
     """Check the end of the write-ahead log. This runs last, so that the database is not open twice."""
     try:
         database = Database(
@@ -169,7 +171,7 @@ def _check_end(directory: DataDirectory, report: Report, *, is_damaged: bool) ->
         )
         database.close(flush=False)
     except StorageError:
-        report.note(
+        report.add_note(
             "database",
             "the write-ahead log does not end with a whole record, which is normal after a crash; synced writes "
             "were checked against the sync checkpoint",
@@ -179,17 +181,18 @@ def _check_end(directory: DataDirectory, report: Report, *, is_damaged: bool) ->
 def _check_replicas(database: Database, files: Files, report: Report) -> None:
     logs = SegmentedLogs(StoredLogs(database), files)
     generations: set[Generation] = set()
-    for row in _rows(database, report):
+    for row in _read_replica_rows(database, report):
         generations.add(row.generation)
         place = f"group {row.group}"
         if row.damaged is not None:
             generations.add(row.damaged)
             report.add_error(
-                place, f"it was found damaged, and has not caught up yet. {_set_aside(database, logs, row)}"
+                place,
+                f"it was found damaged, and has not caught up yet. {_describe_set_aside_copy(database, logs, row)}",
             )
         if row.installing is not None:
             generations.add(row.installing)
-            report.note(
+            report.add_note(
                 place, "a snapshot was being received when the node stopped: the next start removes the partial data"
             )
         checked = check_replica(database, logs, row)
@@ -197,24 +200,24 @@ def _check_replicas(database: Database, files: Files, report: Report) -> None:
         for text in checked.problems:
             report.add_error(place, text)
         for text in checked.notes:
-            report.note(place, text)
+            report.add_note(place, text)
     left: dict[int, list[str]] = {}
     for family in REPLICA_FAMILIES:
         try:
-            for generation in _generations(database, family):
+            for generation in _stored_generations(database, family):
                 if generation not in generations:
                     left.setdefault(generation, []).append(family.value)
         except StorageError as error:
             report.add_error("database", f"{family.value}: {error}")
     for generation, families in sorted(left.items()):
-        report.note(
+        report.add_note(
             "database", f"generation {generation} belongs to no replica: leftover data in {', '.join(families)}"
         )
     if orphans := logs.catalog.unlisted_files(files.names()):
-        report.note("database", f"{len(orphans)} segment files belong to no log: the next start removes them")
+        report.add_note("database", f"{len(orphans)} segment files belong to no log: the next start removes them")
 
 
-def _set_aside(database: Database, logs: SegmentedLogs, row: ReplicaRow) -> str:
+def _describe_set_aside_copy(database: Database, logs: SegmentedLogs, row: ReplicaRow) -> str:
     """Say what the copy of a replica's data holds that its rebuild has set aside."""
     assert row.damaged is not None
     what = f"Its old data (generation {row.damaged}) is kept until then"
@@ -229,7 +232,7 @@ def _set_aside(database: Database, logs: SegmentedLogs, row: ReplicaRow) -> str:
     return f"{what}: it reaches offset {end:,}, with {len(segments):,} segment files"
 
 
-def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
+def _read_replica_rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
     try:
         with database.scan(Family.RAFT, b"", b"\xff" * 9) as cursor:
             stored = list(cursor)
@@ -239,7 +242,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
     for key, value in stored:
         group: GroupId | str = key.hex()
         try:
-            group = key_group(key)
+            group = decode_key_group(key)
             row = decode_replica(value)
             if row.group != group:
                 raise StorageError(f"the replica's stored metadata belongs to Raft group {row.group}")
@@ -251,7 +254,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
             yield row
 
 
-def _generations(database: Database, family: Family) -> Iterator[int]:
+def _stored_generations(database: Database, family: Family) -> Iterator[int]:
     """Yield the ids of the copies of replica data that the column family `family` holds."""
     begin = generation_range(Generation(0))[0]
     end = generation_range(Generation(GENERATION_MAX))[1]

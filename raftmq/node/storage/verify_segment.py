@@ -20,14 +20,14 @@ from raftmq.core.records.compacted_segment import (
     RECORD,
     ROW,
     CorruptSegment,
-    SegmentRow,
+    SegmentSummary,
     WholeBatch,
-    decode_kept,
-    deletion_key,
+    decode_kept_record,
     encode_indexed,
     hash_of_key,
     hash_of_record,
-    key_offset,
+    offset_of_storage_key,
+    tombstone_storage_key,
 )
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.v1 import types_pb2
@@ -36,7 +36,9 @@ _END = b"\4"
 """A key that sorts after all kinds of rows."""
 
 
-def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
+def check_compacted_segment(
+    logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]
+) -> str:
     """Call `problem` for each defect, and return a summary, which is empty if there is no segment.
 
     `log_begins` is the first offset in the replica's log. Raises StorageError if reading cannot continue.
@@ -47,66 +49,72 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
             problem("the compacted segment has data, but its summary is missing")
         return ""
     try:
-        row = SegmentRow.decode(encoded_row)
+        row = SegmentSummary.decode(encoded_row)
     except CorruptSegment as error:
         problem(str(error))
         return ""
     if row.before < log_begins:
         problem(f"the compacted segment ends at offset {row.before}, but the log begins at {log_begins}")
-    _Check(logs, generation, row, problem).check_records()
+    _CompactedSegmentVerifier(logs, generation, row, problem).check_records()
     return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
 
 
-class _Check:
+class _CompactedSegmentVerifier:
     def __init__(
-        self, logs: StoredLogs, generation: Generation, row: SegmentRow, problem: Callable[[str], None]
+        self, logs: StoredLogs, generation: Generation, row: SegmentSummary, problem: Callable[[str], None]
     ) -> None:
         self._logs = logs
         self._generation = generation
-        self._row = row
-        self._problem = problem
-        self._keys = self._deletions = 0
+        self._stored_summary = row
+        self._report_problem = problem
+        self._indexed_key_count = self._deletions = 0
 
     def check_records(self) -> None:
-        row = self._row
-        actual_row = SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
+        row = self._stored_summary
+        actual_row = SegmentSummary(
+            self._stored_summary.before, self._stored_summary.deletions_before, self._stored_summary.log_start
+        )
         for key, value in self._logs.scan_compacted(self._generation, RECORD, KEY):
             try:
-                offset, kept = key_offset(key), decode_kept(value)
+                offset, kept = offset_of_storage_key(key), decode_kept_record(value)
                 digest = hash_of_record(offset, value)
                 actual_row = actual_row.with_changes(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
-                    self._problem(f"the compacted segment has a record at offset {offset}, outside its offset range")
+                    self._report_problem(
+                        f"the compacted segment has a record at offset {offset}, outside its offset range"
+                    )
                 if not isinstance(kept.content, WholeBatch):
-                    self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
+                    self._check_record_indexes(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
             except (CorruptSegment, DecodeError) as error:
-                self._problem(f"the compacted segment, row {key.hex()}: {error}")
+                self._report_problem(f"the compacted segment, row {key.hex()}: {error}")
         if actual_row != row:
-            self._problem(
+            self._report_problem(
                 f"the compacted segment holds {actual_row.records} records with {actual_row.size} bytes "
                 f"and digest {actual_row.digest:032x}; its summary says {row.records}, {row.size} and {row.digest:032x}"
             )
-        self._expect(KEY, DELETION, self._keys, "keys")
-        self._expect(DELETION, _END, self._deletions, "tombstones")
+        self._check_row_count(KEY, DELETION, self._indexed_key_count, "keys")
+        self._check_row_count(DELETION, _END, self._deletions, "tombstones")
 
-    def _record(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
+    def _check_record_indexes(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
         if not record.HasField("key"):
             return
         key = hash_of_key(record.key)
         is_deletion = not record.HasField("value")
-        by_key, by_offset = self._logs.compacted_values(self._generation, [KEY + key, deletion_key(offset)])
+        by_key, by_offset = self._logs.compacted_values(self._generation, [KEY + key, tombstone_storage_key(offset)])
         if by_key != encode_indexed(offset, size, is_deletion, digest):
-            self._problem(
+            self._report_problem(
                 f"the compacted segment does not index the record at offset {offset} as the latest of its key"
             )
         else:
-            self._keys += 1
+            self._indexed_key_count += 1
         if by_offset != (key if is_deletion else None):
-            self._problem(f"the compacted segment's tombstone index is wrong for the record at offset {offset}")
+            self._report_problem(f"the compacted segment's tombstone index is wrong for the record at offset {offset}")
         else:
             self._deletions += is_deletion
 
-    def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
+    def _check_row_count(self, begin: bytes, end: bytes, count: int, what: str) -> None:
         actual_count = sum(1 for _ in self._logs.scan_compacted(self._generation, begin, end))
         if actual_count != count:
-            self._problem(f"the compacted segment's index has {actual_count} {what}, but its records have {count}")
+            self._report_problem(
+                f"the compacted segment's index has {actual_count} {what}, but its records have {count}"
+            )

@@ -18,9 +18,9 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import (
     DropReplica,
     DropState,
+    PutCompacted,
     PutEntries,
-    PutHeld,
-    PutNode,
+    PutNodeValue,
     PutReplica,
     PutState,
     TrimBefore,
@@ -31,19 +31,19 @@ from raftmq.node.storage.keys import (
     REPLICA_FAMILIES,
     TIME_BUCKET_MS,
     Family,
+    compacted_segment_key,
     decode_key_number,
     decode_number,
     encode_number,
+    generation_number_key,
     generation_range,
-    group_key,
-    held_key,
     node_key,
-    pair_key,
+    replica_metadata_key,
     state_key,
     state_range,
 )
 from raftmq.node.storage.rocksdb_wrapper import Batch, Database
-from raftmq.node.storage.row_codec import encode_offset, encode_replica
+from raftmq.node.storage.row_codec import encode_offset_row, encode_replica
 
 
 class LogChange:
@@ -62,7 +62,7 @@ class LogChange:
             assert first == last + 1, f"entry {first} cannot follow entry {last}"
         self.entries += entries
 
-    def cut_entries(self, op: TruncateFrom) -> None:
+    def add_truncation(self, op: TruncateFrom) -> None:
         while self.entries and self.entries[-1].index >= op.index:
             self.entries.pop()
         if not self.entries and (self.truncate is None or op.index < self.truncate.index):
@@ -78,7 +78,7 @@ class Tail:
     """The newest bucket of the time index, or -1 if there is none."""
 
 
-class Tails:
+class LogEndCache:
     """Caches the end of each log on this disk. Each is read once and then updated after every successful write."""
 
     def __init__(self, database: Database) -> None:
@@ -98,7 +98,7 @@ class Tails:
             else:
                 self._by_generation[generation] = tail
 
-    def newest_before(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
+    def split_time_index(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
         """Split the time index, which maps each second to its first offset, at `offset`. Return the last second that
         begins below `offset` (or -1), and the first second that begins at or after it (or None)."""
         first: int | None = None
@@ -126,7 +126,7 @@ class BatchBuilder:
     write has succeeded.
     """
 
-    def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
+    def __init__(self, batch: Batch, tails: LogEndCache, generations: dict[GroupId, Generation]) -> None:
         """Prepare to add write operations to the RocksDB `batch`. `generations` maps each Raft group to the id of the
         current copy of its data on this disk."""
         self.batch = batch
@@ -142,16 +142,16 @@ class BatchBuilder:
         """The upper bounds on terms and Raft groups for the sync checkpoint."""
         self._stored_tails = tails
         self._stored_generations = generations
-        self._logs: defaultdict[Generation, LogChange] = defaultdict(LogChange)
+        self._log_changes: defaultdict[Generation, LogChange] = defaultdict(LogChange)
 
     def build(self, ops: Sequence[WriteOp]) -> Batch:
         """Translate `ops`, and return the write batch."""
         for op in ops:
             if isinstance(op, PutEntries):
-                self._logs[op.generation].append(op.entries)
+                self._log_changes[op.generation].append(op.entries)
             else:
                 self._add(op)
-        for generation, change in self._logs.items():
+        for generation, change in self._log_changes.items():
             was_dropped = generation in self.tails
             tail = Tail(None, -1) if was_dropped else self._stored_tails.get(generation)
             if (tail.next_index or 0) < change.trimmed_before:
@@ -164,16 +164,16 @@ class BatchBuilder:
     def _add(self, op: WriteOp) -> None:
         match op:
             case TruncateFrom(generation):
-                self._logs[generation].cut_entries(op)
+                self._log_changes[generation].add_truncation(op)
             case TrimBefore():
                 self._trim(op)
             case PutReplica(row):
-                self.batch.put(Family.RAFT, group_key(row.group), encode_replica(row))
+                self.batch.put(Family.RAFT, replica_metadata_key(row.group), encode_replica(row))
                 self.generations[row.group] = row.generation
                 self.term = max(self.term, row.hard_state.term)
                 self.groups = max(self.groups, row.group + 1)
             case DropReplica():
-                self._drop(op)
+                self._drop_generation(op)
             case PutState(generation, kind, key, value):
                 if value is None:
                     self.batch.delete(Family.STATE, state_key(generation, kind, key))
@@ -181,19 +181,19 @@ class BatchBuilder:
                     self.batch.put(Family.STATE, state_key(generation, kind, key), value)
             case DropState(generation, kind, begin, end):
                 self.batch.delete_range(Family.STATE, *state_range(generation, kind, begin, end))
-            case PutHeld(generation, rows):
+            case PutCompacted(generation, rows):
                 put = self.batch.put
                 delete = self.batch.delete
-                prefix = held_key(generation, b"")
+                prefix = compacted_segment_key(generation, b"")
                 for key, kept in rows:
                     if kept is None:
                         delete(Family.HELD, prefix + key)
                     else:
                         put(Family.HELD, prefix + key, kept)
-            case PutNode(name, value):
+            case PutNodeValue(name, value):
                 self.batch.put(Family.NODE, node_key(name), value)
 
-    def _drop(self, op: DropReplica) -> None:
+    def _drop_generation(self, op: DropReplica) -> None:
         """Delete one stored copy of a replica's data. The replica's metadata is deleted too, unless it already refers
         to another copy, as after a snapshot install."""
         begin, end = generation_range(op.generation)
@@ -201,9 +201,9 @@ class BatchBuilder:
             self.batch.delete_range(family, begin, end)
         current = self.generations.get(op.group, self._stored_generations.get(op.group))
         if current == op.generation:
-            self.batch.delete(Family.RAFT, group_key(op.group))
+            self.batch.delete(Family.RAFT, replica_metadata_key(op.group))
             self.generations[op.group] = None
-        self._logs.pop(op.generation, None)
+        self._log_changes.pop(op.generation, None)
         self.tails[op.generation] = None
         self.dropped.append(op.generation)
 
@@ -214,32 +214,34 @@ class BatchBuilder:
         The time index loses only the seconds before that of the newest removed entry. A reader that looks up a later
         time finds the same row as before, and clamps its offset to the log start.
         """
-        change = self._logs[op.generation]
+        change = self._log_changes[op.generation]
         change.trimmed_before = op.end.index
         first = change.entries[0].index if change.entries else op.end.index
         assert op.begin.index <= op.end.index <= first, f"{op} trims what is not written yet, entry {first}"
         begin_second, end_second = (point.wall_ms // TIME_BUCKET_MS for point in (op.begin, op.end))
-        self._delete(Family.LOG, op.generation, op.begin.index, op.end.index)
-        self._delete(Family.PAYLOAD, op.generation, op.begin.index, op.end.index)
-        self._delete(Family.OFFSETS, op.generation, op.begin.offset, op.end.offset)
-        self._delete(Family.TIMES, op.generation, begin_second, end_second)
+        self._delete_range(Family.LOG, op.generation, op.begin.index, op.end.index)
+        self._delete_range(Family.PAYLOAD, op.generation, op.begin.index, op.end.index)
+        self._delete_range(Family.OFFSETS, op.generation, op.begin.offset, op.end.offset)
+        self._delete_range(Family.TIMES, op.generation, begin_second, end_second)
 
-    def _delete(self, family: Family, generation: Generation, begin: int, end: int) -> None:
+    def _delete_range(self, family: Family, generation: Generation, begin: int, end: int) -> None:
         assert begin <= end, f"inverted range in {family}: {begin} .. {end}"
         if begin < end:
-            self.batch.delete_range(family, pair_key(generation, begin), pair_key(generation, end))
+            self.batch.delete_range(
+                family, generation_number_key(generation, begin), generation_number_key(generation, end)
+            )
 
     def _truncate(self, op: TruncateFrom, tail: Tail) -> Tail:
         generation = op.generation
         if tail.next_index is None or op.index >= tail.next_index:
             return tail
         _, end = generation_range(generation)
-        self.batch.delete_range(Family.LOG, pair_key(generation, op.index), end)
-        self.batch.delete_range(Family.PAYLOAD, pair_key(generation, op.index), end)
-        self.batch.delete_range(Family.OFFSETS, pair_key(generation, op.offset), end)
-        bucket, first = self._stored_tails.newest_before(generation, op.offset)
+        self.batch.delete_range(Family.LOG, generation_number_key(generation, op.index), end)
+        self.batch.delete_range(Family.PAYLOAD, generation_number_key(generation, op.index), end)
+        self.batch.delete_range(Family.OFFSETS, generation_number_key(generation, op.offset), end)
+        bucket, first = self._stored_tails.split_time_index(generation, op.offset)
         if first is not None:
-            self.batch.delete_range(Family.TIMES, pair_key(generation, first), end)
+            self.batch.delete_range(Family.TIMES, generation_number_key(generation, first), end)
         return Tail(op.index, bucket)
 
     def _append(self, generation: Generation, entries: Sequence[LogEntry], tail: Tail) -> Tail:
@@ -249,7 +251,7 @@ class BatchBuilder:
         index = entries[0].index if tail.next_index is None else tail.next_index
         for entry in entries:
             assert entry.index == index, f"entry {entry.index} cannot follow entry {index - 1}"
-            key = pair_key(generation, index)
+            key = generation_number_key(generation, index)
             index = LogIndex(index + 1)
             put(Family.LOG, key, entry.row)
             size += len(entry.row) + len(entry.payload)
@@ -258,10 +260,10 @@ class BatchBuilder:
                 continue
             assert entry.count > 0, f"data entry {entry.index} has no records"
             put(Family.PAYLOAD, key, entry.payload)
-            put(Family.OFFSETS, pair_key(generation, entry.base_offset), encode_offset(entry))
+            put(Family.OFFSETS, generation_number_key(generation, entry.base_offset), encode_offset_row(entry))
             if (entry_bucket := entry.wall_ms // TIME_BUCKET_MS) > bucket:
                 bucket = entry_bucket
-                put(Family.TIMES, pair_key(generation, bucket), encode_number(entry.base_offset))
+                put(Family.TIMES, generation_number_key(generation, bucket), encode_number(entry.base_offset))
         if entry.term > self.term:
             self.term = entry.term
         self.appended[generation] = size

@@ -18,29 +18,29 @@ _REFILL_S = 0.001
 """The interval at which RocksDB refills its write budget."""
 
 
-class Pace:
+class WritePacer:
     """Computes the wait before the next write attempt. ``rate`` returns RocksDB's current limit in bytes per second, or
     0 if it is not throttling."""
 
     def __init__(self, rate: Callable[[], int], clock: Callable[[], float] = time.monotonic) -> None:
         self._rate = rate
         self._clock = clock
-        self._size = 0
+        self._last_batch_bytes = 0
         """The size of the last attempted batch."""
         self._owed = 0
-        """The wait after `_since` before the next attempt, in bytes at the current rate. 0 means no wait."""
-        self._since = 0.0
+        """The wait after `_debt_set_at` before the next attempt, in bytes at the current rate. 0 means no wait."""
+        self._debt_set_at = 0.0
 
     def note_accepted(self, size: int) -> None:
         """Record that RocksDB accepted a batch of `size` bytes."""
-        self._size = size
+        self._last_batch_bytes = size
         if self._owed:
             self._set_debt(size)
 
     def note_rejected(self, size: int) -> None:
         """Record that RocksDB rejected a batch of `size` bytes."""
-        self._set_debt(self._size + size)
-        self._size = size
+        self._set_debt(self._last_batch_bytes + size)
+        self._last_batch_bytes = size
 
     def wait_s(self) -> float:
         """Return the seconds to wait before the next attempt."""
@@ -50,7 +50,7 @@ class Pace:
         if not rate:
             self._owed = 0
             return 0.0
-        return max(0.0, self._since + self._owed / rate + _REFILL_S - self._clock())
+        return max(0.0, self._debt_set_at + self._owed / rate + _REFILL_S - self._clock())
 
     def _set_debt(self, size: int) -> None:
-        self._owed, self._since = size, self._clock()
+        self._owed, self._debt_set_at = size, self._clock()

@@ -25,7 +25,7 @@ class Auditor:
     def __init__(self, bucket: Bucket, replicas: ReplicaManager, entropy: Callable[[int], bytes]) -> None:
         self._bucket = bucket
         self._replicas = replicas
-        self._entropy = entropy
+        self._random_bytes = entropy
         self._sampled_at: float | None = None
 
     async def compare(self, sizes: Mapping[str, int]) -> None:
@@ -41,21 +41,23 @@ class Auditor:
             loss_cause = bucket.losses.cause(group, segment)
             is_as_known = size is None if loss_cause == MISSING else size == segment.object_bytes and not loss_cause
             if not is_as_known:
-                await self._check(group, segment, whole=loss_cause == DAMAGED)
+                await self._check_segment(group, segment, whole=loss_cause == DAMAGED)
             count += 1
-            if self._is_sample_due() and int.from_bytes(self._entropy(8)) % count == 0:
+            if self._is_sample_due() and int.from_bytes(self._random_bytes(8)) % count == 0:
                 sample = group, segment
         if sample is not None:
             self._sampled_at = None
-            await self._check(*sample, whole=True)
+            await self._check_segment(*sample, whole=True)
 
     def _is_sample_due(self) -> bool:
         now = asyncio.get_running_loop().time()
         self._sampled_at = now if self._sampled_at is None else self._sampled_at
         return now >= self._sampled_at + SAMPLE_EVERY_S
 
-    async def _check(self, group: GroupId, segment: RemoteSegment, *, whole: bool) -> None:
-        self._bucket.losses.note(group, segment, await self._bucket.problem(group, segment, whole=whole))
+    async def _check_segment(self, group: GroupId, segment: RemoteSegment, *, whole: bool) -> None:
+        self._bucket.losses.record_check_result(
+            group, segment, await self._bucket.diagnose_segment(group, segment, whole=whole)
+        )
 
     async def _evicted_segments(self) -> AsyncIterator[tuple[GroupId, RemoteSegment]]:
         for group in sorted(self._replicas.led_replicas):

@@ -30,9 +30,15 @@ from raftmq.errors import NotReady
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, ObjectStoreError
 from raftmq.node.replica.log import ENTRY_OVERHEAD_BYTES
-from raftmq.node.storage.segments.file_format import Block, StoredEntry, decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.file_format import (
+    Block,
+    StoredEntry,
+    decode_index,
+    index_bytes,
+    iterate_block_entries,
+)
 from raftmq.node.tiering import layout, segment_object
-from raftmq.node.tiering.losses import DAMAGED, MISSING, Losses
+from raftmq.node.tiering.losses import DAMAGED, MISSING, LostSegments
 
 _log = structlog.get_logger(__name__)
 
@@ -59,7 +65,7 @@ _Place = tuple[str, int, int]
 """The key of an object, and the position and size of a block, a piece of one, or the index."""
 
 
-class Compute(Protocol):
+class OffLoopRunner(Protocol):
     """Runs a function off the event loop."""
 
     def __call__(self, work: Callable[[], T], /) -> Awaitable[T]: ...
@@ -75,35 +81,35 @@ class Bucket:
         self,
         store: ObjectStore,
         cluster_id: str,
-        compute: Compute,
+        compute: OffLoopRunner,
         cache_bytes: int,
         bytes_per_s: int = 0,
-        losses: Losses | None = None,
+        losses: LostSegments | None = None,
     ) -> None:
         self.cluster_id = cluster_id
-        self.losses = losses or Losses()
+        self.losses = losses or LostSegments()
         self._store = store
-        self._compute = compute
+        self._run_off_loop = compute
         self._cache_bytes = cache_bytes
         self._bytes_per_s = bytes_per_s
         self._cache: OrderedDict[_Place, tuple[list[Any], int]] = OrderedDict()
         """The decoded blocks and indexes with their sizes, least recently used first."""
-        self._loads: dict[_Place, asyncio.Task[list[Any] | NotReady]] = {}
-        self._unread: dict[_Place, tuple[int, float]] = {}
+        self._loads_in_flight: dict[_Place, asyncio.Task[list[Any] | NotReady]] = {}
+        self._unread_prefetches: dict[_Place, tuple[int, float]] = {}
         """The size and the expiry time of each block that was requested ahead and has not been read yet. These leave
         the cache last, and may fill half of it."""
-        self._readers: OrderedDict[GroupId, float] = OrderedDict()
+        self._last_read_by_partition: OrderedDict[GroupId, float] = OrderedDict()
         """When each partition was last read, oldest first."""
-        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._request_semaphore = asyncio.Semaphore(REQUESTS_MAX)
         self._throttled_until = self._used_until = self._reduced_until = 0.0
-        self._reduced_bytes = cache_bytes
-        self._quiet_until: dict[str, float] = {}
+        self._reduced_cache_bytes = cache_bytes
+        self._next_warning_at_by_cause: dict[str, float] = {}
         self.total = self.read_bytes = 0
         self.failures = Counter[str]()
         """The number of failed loads, by cause."""
 
     def close(self) -> None:
-        for task in self._loads.values():
+        for task in self._loads_in_flight.values():
             task.cancel()
 
     async def put(self, group: GroupId, segment: RemoteSegment, content: bytes) -> None:
@@ -114,20 +120,22 @@ class Bucket:
         key = layout.segment_key(self.cluster_id, group, segment.name)
         await self._store.put(key, content)
         for _ in range(2):  # an error in transit is no reason to upload the segment again
-            if await self._compute(partial(_is_same, content, await self._store.get(key, 0, len(content)))):
+            if await self._run_off_loop(
+                partial(_equal_in_slices, content, await self._store.get(key, 0, len(content)))
+            ):
                 return
         raise CorruptEntry(f"the object {key} differs from what was uploaded")
 
-    async def problem(self, group: GroupId, segment: RemoteSegment, *, whole: bool = False) -> str:
+    async def diagnose_segment(self, group: GroupId, segment: RemoteSegment, *, whole: bool = False) -> str:
         """Return `MISSING`, `DAMAGED`, or an empty string. Raises ObjectStoreError.
 
         Unless `whole` is set, only the index is read, which shows that the object exists and has its full size.
         """
-        key, start, size = self._index_place(group, segment)
+        key, start, size = self._index_byte_range(group, segment)
         for _ in range(2):  # damage persists, but an error in transit does not
             try:
                 if whole:
-                    await self._compute(partial(segment_object.check, segment, await self._store.get(key)))
+                    await self._run_off_loop(partial(segment_object.check, segment, await self._store.get(key)))
                 else:
                     decode_index(await self._store.get(key, start, size), segment.index_crc)
             except ObjectMissing:
@@ -180,15 +188,15 @@ class Bucket:
         """Return the entries of the first block for which `reaches` is true, or only its piece with `offset`."""
         segment = segments[0]
         self._used_until = asyncio.get_running_loop().time() + UNREAD_S
-        key, *_ = index_place = self._index_place(group, segment)
+        key, *_ = index_place = self._index_byte_range(group, segment)
         try:
             async with asyncio.timeout(WAIT_S):
                 self._load_index(index_place, segment)
                 index: list[Block] = await self._wait_for_load(index_place)
                 at = next(at for at, block in enumerate(index) if reaches(block))
-                place = _block_place(key, index[at])
-                self._unread.pop(place, None)
-                is_loaded = place in self._cache or place in self._loads
+                place = _block_byte_range(key, index[at])
+                self._unread_prefetches.pop(place, None)
+                is_loaded = place in self._cache or place in self._loads_in_flight
                 if offset is not None and (piece_bytes := self._piece_bytes(group)) < place[2] and not is_loaded:
                     return await self._read_piece(key, index[at], offset, piece_bytes)
                 self._load_block(key, index[at])
@@ -200,7 +208,7 @@ class Bucket:
         except NotReady as error:
             if (cause := error.metadata.get("cause", "")) not in (MISSING, DAMAGED):
                 raise
-            self.losses.note(group, segment, cause)
+            self.losses.record_check_result(group, segment, cause)
             raise _lost_segment_error(key, segment, cause) from None
 
     def _piece_bytes(self, group: GroupId) -> int:
@@ -209,16 +217,16 @@ class Bucket:
         The result is a power of two, so that the pieces stay the same while the number of readers changes a little.
         """
         now = asyncio.get_running_loop().time()
-        readers = self._readers
+        readers = self._last_read_by_partition
         readers[group] = now
         readers.move_to_end(group)
         while next(iter(readers.values())) < now - UNREAD_S:
             readers.popitem(last=False)
-        return max(PIECE_BYTES_MIN, 1 << (self._capacity() // len(readers) // 4).bit_length())
+        return max(PIECE_BYTES_MIN, 1 << (self._cache_capacity() // len(readers) // 4).bit_length())
 
     async def _read_piece(self, key: str, block: Block, offset: Offset, piece_bytes: int) -> list[LogEntry]:
         place = key, block.position, block.rows_bytes
-        self._start(place, lambda content: list(split_rows(block, content, 0)), _INDEX_RECORD_BYTES)
+        self._start_load(place, lambda content: list(iterate_block_entries(block, content, 0)), _INDEX_RECORD_BYTES)
         rows: list[StoredEntry] = await self._wait_for_load(place)
 
         def piece_of(row: StoredEntry) -> int:
@@ -227,27 +235,29 @@ class Bucket:
         number = piece_of(rows[bisect_right(rows, offset, key=_NEXT_OFFSET)])
         piece = rows[bisect_left(rows, number, key=piece_of) : bisect_right(rows, number, key=piece_of)]
         place = key, piece[0].payload_at, sum(row.payload_bytes for row in piece)
-        self._start(place, partial(segment_object.decode_entries, piece, place[1]), ENTRY_OVERHEAD_BYTES)
+        self._start_load(place, partial(segment_object.decode_entries, piece, place[1]), ENTRY_OVERHEAD_BYTES)
         return await self._wait_for_load(place)
 
     def _read_ahead(self, group: GroupId, key: str, rest: Sequence[Block], later: Sequence[RemoteSegment]) -> None:
-        if len(self._loads) >= REQUESTS_MAX:
+        if len(self._loads_in_flight) >= REQUESTS_MAX:
             return  # waiting readers come first
         blocks = [(key, block) for block in rest[:AHEAD]]
         if later and len(rest) < 2 * AHEAD:
-            place = self._index_place(group, later[0])
+            place = self._index_byte_range(group, later[0])
             self._load_index(place, later[0])
             blocks += [(place[0], block) for block in self._cache.get(place, ((), 0))[0][: AHEAD - len(blocks)]]
         now = asyncio.get_running_loop().time()
-        self._unread = {place: unread for place, unread in self._unread.items() if unread[1] > now}
-        room = self._capacity() // 2 - sum(size for size, _ in self._unread.values())
+        self._unread_prefetches = {
+            place: unread for place, unread in self._unread_prefetches.items() if unread[1] > now
+        }
+        room = self._cache_capacity() // 2 - sum(size for size, _ in self._unread_prefetches.values())
         for of, block in blocks:
-            if (place := _block_place(of, block)) not in self._cache and place not in self._loads:
+            if (place := _block_byte_range(of, block)) not in self._cache and place not in self._loads_in_flight:
                 size = place[2]
                 if (room := room - size) < 0:
                     return
                 self._load_block(of, block)
-                self._unread[place] = size, now + UNREAD_S
+                self._unread_prefetches[place] = size, now + UNREAD_S
 
     # -- loads and the cache -----------------------------------------------------------------------------------------
 
@@ -260,47 +270,51 @@ class Bucket:
         If it is in use, it keeps that size for a while, so that pieces and read-ahead adapt. Otherwise, repeated calls
         would evict blocks before their readers have finished them.
         """
-        self._reduced_bytes = min(size, self._cache_bytes)
+        self._reduced_cache_bytes = min(size, self._cache_bytes)
         self._reduced_until = self._used_until
-        excess = sum(unread for unread, _ in self._unread.values()) - size // 2
+        excess = sum(unread for unread, _ in self._unread_prefetches.values()) - size // 2
         while excess > 0:
-            place, (unread, _) = self._unread.popitem()  # the furthest read-ahead goes first
+            place, (unread, _) = self._unread_prefetches.popitem()  # the furthest read-ahead goes first
             self.total -= self._cache.pop(place, ((), 0))[1]
             excess -= unread
         self._evict(size)
 
-    def _capacity(self) -> int:
-        return self._reduced_bytes if asyncio.get_running_loop().time() < self._reduced_until else self._cache_bytes
+    def _cache_capacity(self) -> int:
+        return (
+            self._reduced_cache_bytes if asyncio.get_running_loop().time() < self._reduced_until else self._cache_bytes
+        )
 
     def _evict(self, size: int, newest: _Place | None = None) -> None:
         while self.total > size and len(self._cache) > 2:  # a block and its index always fit
-            read = (key for key in self._cache if key not in self._unread and key != newest)
+            read = (key for key in self._cache if key not in self._unread_prefetches and key != newest)
             self.total -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
-            self._unread.pop(oldest, None)
+            self._unread_prefetches.pop(oldest, None)
 
-    def _index_place(self, group: GroupId, segment: RemoteSegment) -> _Place:
+    def _index_byte_range(self, group: GroupId, segment: RemoteSegment) -> _Place:
         key = layout.segment_key(self.cluster_id, group, segment.name)
         return key, segment_object.index_position(segment), index_bytes(segment.blocks)
 
     def _load_index(self, place: _Place, segment: RemoteSegment) -> None:
-        self._start(place, partial(decode_index, expected_crc=segment.index_crc), _INDEX_RECORD_BYTES)
+        self._start_load(place, partial(decode_index, expected_crc=segment.index_crc), _INDEX_RECORD_BYTES)
 
     def _load_block(self, key: str, block: Block) -> None:
-        self._start(_block_place(key, block), partial(segment_object.decode_block, block), ENTRY_OVERHEAD_BYTES)
+        self._start_load(
+            _block_byte_range(key, block), partial(segment_object.decode_block, block), ENTRY_OVERHEAD_BYTES
+        )
 
-    def _start(self, place: _Place, decoder: Callable[[bytes], list[Any]], item_bytes: int) -> None:
+    def _start_load(self, place: _Place, decoder: Callable[[bytes], list[Any]], item_bytes: int) -> None:
         if place in self._cache:
             self._cache.move_to_end(place)
-        elif place not in self._loads:
-            if len(self._loads) >= LOADS_MAX:
+        elif place not in self._loads_in_flight:
+            if len(self._loads_in_flight) >= LOADS_MAX:
                 raise NotReady("too many reads are waiting for the object store: try again")
-            self._loads[place] = asyncio.create_task(self._load(place, decoder, item_bytes))
+            self._loads_in_flight[place] = asyncio.create_task(self._load(place, decoder, item_bytes))
 
     async def _wait_for_load(self, place: _Place) -> list[Any]:
         """Return what is at `place`, whose load was just started if it is not in the cache."""
         if place in self._cache:
             return self._cache[place][0]
-        result = await asyncio.shield(self._loads[place])
+        result = await asyncio.shield(self._loads_in_flight[place])
         if isinstance(result, NotReady):
             raise result.copy()
         return result
@@ -309,23 +323,23 @@ class Bucket:
         self, place: _Place, decoder: Callable[[bytes], list[Any]], item_bytes: int
     ) -> list[Any] | NotReady:
         try:
-            async with self._requests:
+            async with self._request_semaphore:
                 try:
-                    items = await self._get(place, decoder)
+                    items = await self._download_and_decode(place, decoder)
                 except CorruptEntry:  # damage persists, but an error in transit does not
-                    items = await self._get(place, decoder)
+                    items = await self._download_and_decode(place, decoder)
         except (ObjectStoreError, CorruptEntry) as error:
-            self._unread.pop(place, None)
-            return self._read_failure(place[0], error)
+            self._unread_prefetches.pop(place, None)
+            return self._report_read_failure(place[0], error)
         finally:
-            del self._loads[place]
+            del self._loads_in_flight[place]
         size = place[2] + item_bytes * len(items)
         self._cache[place] = items, size
         self.total += size
-        self._evict(self._capacity(), place)
+        self._evict(self._cache_capacity(), place)
         return items
 
-    async def _get(self, place: _Place, decoder: Callable[[bytes], list[Any]]) -> list[Any]:
+    async def _download_and_decode(self, place: _Place, decoder: Callable[[bytes], list[Any]]) -> list[Any]:
         if self._bytes_per_s:
             now = asyncio.get_running_loop().time()
             turn = max(now, self._throttled_until)
@@ -333,9 +347,9 @@ class Bucket:
             await asyncio.sleep(turn - now)
         content = await self._store.get(*place)
         self.read_bytes += len(content)
-        return await self._compute(partial(decoder, content))
+        return await self._run_off_loop(partial(decoder, content))
 
-    def _read_failure(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
+    def _report_read_failure(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
         if isinstance(error, CorruptEntry):
             cause = DAMAGED
         elif isinstance(error, ObjectMissing):
@@ -343,15 +357,15 @@ class Bucket:
         else:
             cause = "unavailable"
         self.failures[cause] += 1
-        if (now := asyncio.get_running_loop().time()) >= self._quiet_until.get(cause, 0):
-            self._quiet_until[cause] = now + LOG_EVERY_S
+        if (now := asyncio.get_running_loop().time()) >= self._next_warning_at_by_cause.get(cause, 0):
+            self._next_warning_at_by_cause[cause] = now + LOG_EVERY_S
             _log.warning("an object cannot be read", object=key, cause=cause, error=str(error))
         return NotReady(
             f"the records are in an object that is {cause}: try again", metadata={"object": key, "cause": cause}
         )
 
 
-def _is_same(content: bytes, stored: bytes) -> bool:
+def _equal_in_slices(content: bytes, stored: bytes) -> bool:
     """Compare in slices, because a single comparison would keep the GIL from the event loop until it ends."""
     return len(content) == len(stored) and all(
         content[at : at + _COMPARED_BYTES] == stored[at : at + _COMPARED_BYTES]
@@ -359,7 +373,7 @@ def _is_same(content: bytes, stored: bytes) -> bool:
     )
 
 
-def _block_place(key: str, block: Block) -> _Place:
+def _block_byte_range(key: str, block: Block) -> _Place:
     return key, block.position, block.rows_bytes + block.payload_bytes
 
 

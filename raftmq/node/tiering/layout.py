@@ -24,7 +24,7 @@ _OF_PARTITION = re.compile(r"[^/]+/([1-9][0-9]{0,18})/(?:(([0-9]{20})-[0-9a-f]{1
 _CLAIM = re.compile(r"[^/]+/owners/([0-9a-f]{1,16})-([0-9]{1,19})-([0-9a-f]{16})")
 
 
-class Claim(NamedTuple):
+class OwnershipClaim(NamedTuple):
     """One run of a process on a disk."""
 
     store_id: int
@@ -33,7 +33,7 @@ class Claim(NamedTuple):
 
 
 @dataclass(slots=True)
-class Folder:
+class PartitionFolder:
     """The objects of one partition."""
 
     segments: list[tuple[int, str]] = field(default_factory=list)
@@ -53,7 +53,7 @@ def owners_folder(cluster_id: str) -> str:
     return f"{cluster_id}/owners"
 
 
-def claim_key(cluster_id: str, claim: Claim) -> str:
+def claim_key(cluster_id: str, claim: OwnershipClaim) -> str:
     return f"{owners_folder(cluster_id)}/{claim.store_id:x}-{claim.boot_count}-{claim.nonce}"
 
 
@@ -61,12 +61,14 @@ def conflict_key(cluster_id: str) -> str:
     return f"{owners_folder(cluster_id)}/conflict"
 
 
-def claims_in(keys: Iterable[str]) -> list[Claim]:
-    return [Claim(int(match[1], 16), int(match[2]), match[3]) for match in map(_CLAIM.fullmatch, keys) if match]
+def parse_claims(keys: Iterable[str]) -> list[OwnershipClaim]:
+    return [
+        OwnershipClaim(int(match[1], 16), int(match[2]), match[3]) for match in map(_CLAIM.fullmatch, keys) if match
+    ]
 
 
-def folders_in(keys: Iterable[str]) -> dict[GroupId, Folder]:
-    folders = defaultdict[GroupId, Folder](Folder)
+def parse_partition_folders(keys: Iterable[str]) -> dict[GroupId, PartitionFolder]:
+    folders = defaultdict[GroupId, PartitionFolder](PartitionFolder)
     for match in filter(None, map(_OF_PARTITION.fullmatch, keys)):
         folder = folders[GroupId(int(match[1]))]
         if match[2]:

@@ -16,7 +16,7 @@ MISSING = "missing"
 DAMAGED = "damaged"
 
 
-class Losses:
+class LostSegments:
     """What this process has found, by reads and by audits. It is not stored, because the next audit finds it again."""
 
     def __init__(self, image: Callable[[], MetadataImage] = MetadataImage) -> None:
@@ -27,7 +27,7 @@ class Losses:
         """Return `MISSING`, `DAMAGED`, or an empty string if the segment is not known to be lost."""
         return self._lost.get(group, {}).get(segment.name, (segment, ""))[1]
 
-    def note(self, group: GroupId, segment: RemoteSegment, cause: str) -> None:
+    def record_check_result(self, group: GroupId, segment: RemoteSegment, cause: str) -> None:
         """Record what a check of the segment has found. An empty `cause` means that it is intact."""
         was_lost = bool(self.cause(group, segment))
         topic_and_partition = self._image().partition(group)

@@ -25,23 +25,23 @@ import structlog
 
 from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, StoreMisconfigured
 from raftmq.node.tiering import layout
-from raftmq.node.tiering.layout import Claim
+from raftmq.node.tiering.layout import OwnershipClaim
 
 _log = structlog.get_logger(__name__)
 
 
-class Ownership:
+class BucketOwnership:
     """`grace_s` must exceed the time between two checks of any process. All methods raise ObjectStoreError."""
 
-    def __init__(self, store: ObjectStore, cluster_id: str, claim: Claim, grace_s: float) -> None:
+    def __init__(self, store: ObjectStore, cluster_id: str, claim: OwnershipClaim, grace_s: float) -> None:
         self._store = store
         self._cluster_id = cluster_id
-        self._claim = claim
-        self._grace_s = grace_s
+        self._own_claim = claim
+        self._deletion_grace_s = grace_s
         self._claimed_at: float | None = None
-        self._disks: set[int] = set()
+        self._disks_with_claims: set[int] = set()
         """The disks whose claims were ever seen."""
-        self._checking = asyncio.Lock()
+        self._check_lock = asyncio.Lock()
         self.has_conflict = self.owes_marker = False
 
     def declare_conflict(self) -> None:
@@ -50,14 +50,14 @@ class Ownership:
 
     async def check(self) -> bool:
         """Store this process's claim if it is missing, and return whether objects may be deleted now."""
-        async with self._checking:
-            return await self._check()
+        async with self._check_lock:
+            return await self._claim_and_detect_conflict()
 
-    async def _check(self) -> bool:
+    async def _claim_and_detect_conflict(self) -> bool:
         store = self._store
-        own_claim = self._claim
+        own_claim = self._own_claim
         now = asyncio.get_running_loop().time
-        keys, claims = await self._list()
+        keys, claims = await self._list_claims()
         if own_claim not in claims or self._claimed_at is None:
             self._claimed_at = None
             await store.put(layout.claim_key(self._cluster_id, own_claim), b"")
@@ -81,19 +81,19 @@ class Ownership:
             return False
         for claim in others:
             await store.delete(layout.claim_key(self._cluster_id, claim))
-        return now() >= self._claimed_at + self._grace_s
+        return now() >= self._claimed_at + self._deletion_grace_s
 
-    async def expect_shared(self, disks: Collection[int]) -> None:
+    async def require_shared_bucket(self, disks: Collection[int]) -> None:
         """Raise StoreMisconfigured unless one of a partition's other `disks`, if it has any, has used this bucket."""
-        if disks and self._disks.isdisjoint(disks):
-            await self._list()
-            if self._disks.isdisjoint(disks):
+        if disks and self._disks_with_claims.isdisjoint(disks):
+            await self._list_claims()
+            if self._disks_with_claims.isdisjoint(disks):
                 raise StoreMisconfigured(
                     f"no other replica has reached {self._store.url} yet: all nodes need the same bucket or directory"
                 )
 
-    async def _list(self) -> tuple[list[str], list[Claim]]:
+    async def _list_claims(self) -> tuple[list[str], list[OwnershipClaim]]:
         keys = [info.key for info in await self._store.list(layout.owners_folder(self._cluster_id))]
-        claims = layout.claims_in(keys)
-        self._disks.update(claim.store_id for claim in claims)
+        claims = layout.parse_claims(keys)
+        self._disks_with_claims.update(claim.store_id for claim in claims)
         return keys, claims

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Sequence
 
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.core.records.manifest import HiddenRange, RemoteSegment
-from raftmq.node.io_interfaces import Anchor
+from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.storage.segments.file_format import (
     Block,
     StoredEntry,
     decode_index,
     encode_append,
     index_bytes,
-    split_rows,
+    iterate_block_entries,
 )
 
 BLOCK_BYTES = 1280 * 1024
@@ -22,7 +22,7 @@ BLOCK_BYTES = 1280 * 1024
 
 
 def encode(
-    previous: Anchor, entries: Sequence[LogEntry], hidden: tuple[HiddenRange, ...], nonce: bytes
+    previous: LogAnchor, entries: Sequence[LogEntry], hidden: tuple[HiddenRange, ...], nonce: bytes
 ) -> tuple[RemoteSegment, bytes]:
     """Return the manifest's row for `entries`, and their object."""
     first = entries[0]
@@ -38,7 +38,7 @@ def encode(
     return segment.validate(), content
 
 
-def rebuild(segment: RemoteSegment, entries: Sequence[LogEntry]) -> bytes:
+def rebuild_from_entries(segment: RemoteSegment, entries: Sequence[LogEntry]) -> bytes:
     """Return the object of a listed segment from a copy of its entries. Raises CorruptEntry if they are others."""
     parts, _, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
     content = b"".join(parts)
@@ -59,7 +59,7 @@ def index_position(segment: RemoteSegment) -> int:
 
 def decode_block(block: Block, content: bytes) -> list[LogEntry]:
     """Raises CorruptEntry."""
-    return decode_entries(split_rows(block, content[: block.rows_bytes], 0), block.position, content)
+    return decode_entries(iterate_block_entries(block, content[: block.rows_bytes], 0), block.position, content)
 
 
 def decode_entries(rows: Iterable[StoredEntry], position: int, content: bytes) -> list[LogEntry]:

@@ -13,9 +13,9 @@ from raftmq.node.object_store.interface import ObjectStore
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.tiering.auditor import Auditor
-from raftmq.node.tiering.bucket import Bucket, Compute
-from raftmq.node.tiering.layout import Claim
-from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.bucket import Bucket, OffLoopRunner
+from raftmq.node.tiering.layout import OwnershipClaim
+from raftmq.node.tiering.ownership import BucketOwnership
 from raftmq.node.tiering.sweeper import Sweeper
 from raftmq.node.tiering.uploader import Uploader
 
@@ -34,13 +34,13 @@ class TieringService:
         partitions: LocalPartitions,
         image: Callable[[], MetadataImage],
         clock: Clock,
-        compute: Compute,
+        compute: OffLoopRunner,
         entropy: Callable[[int], bytes],
     ) -> None:
         self.bucket = bucket
         cluster_id = bucket.cluster_id
-        claim = Claim(disk.store_id, disk.boot_count, entropy(NONCE_BYTES).hex())
-        self.ownership = Ownership(store, cluster_id, claim, GRACE_SWEEPS * config.sweep_interval_ms / 1000)
+        claim = OwnershipClaim(disk.store_id, disk.boot_count, entropy(NONCE_BYTES).hex())
+        self.ownership = BucketOwnership(store, cluster_id, claim, GRACE_SWEEPS * config.sweep_interval_ms / 1000)
         self.uploader = Uploader(
             config,
             self.bucket,

@@ -28,9 +28,9 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.node.tiering import layout
 from raftmq.node.tiering.auditor import Auditor
-from raftmq.node.tiering.bucket import Compute
-from raftmq.node.tiering.layout import Folder
-from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.bucket import OffLoopRunner
+from raftmq.node.tiering.layout import PartitionFolder
+from raftmq.node.tiering.ownership import BucketOwnership
 
 _log = structlog.get_logger(__name__)
 
@@ -50,11 +50,11 @@ class Sweeper:
         config: TieredStorage,
         store: ObjectStore,
         cluster_id: str,
-        ownership: Ownership,
+        ownership: BucketOwnership,
         replicas: ReplicaManager,
         image: Callable[[], MetadataImage],
         clock: Clock,
-        compute: Compute,
+        compute: OffLoopRunner,
         auditor: Auditor,
     ) -> None:
         self._auditor = auditor
@@ -76,8 +76,8 @@ class Sweeper:
         """Run until cancelled. Ownership is checked apart from the sweeps, so that a long one does not delay that."""
         interval_s = self._config.sweep_interval_ms / 1000
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._run_forever(self._check, interval_s))
-            tasks.create_task(self._run_forever(self._store_marker, min(interval_s, RETRY_S)))
+            tasks.create_task(self._run_forever(self._check_ownership, interval_s))
+            tasks.create_task(self._run_forever(self._store_conflict_marker, min(interval_s, RETRY_S)))
             tasks.create_task(self._run_forever(self._sweep, interval_s, backoff=2))
 
     async def stop_deletion(self) -> None:
@@ -88,11 +88,11 @@ class Sweeper:
         self._ownership.declare_conflict()
         with suppress(TimeoutError, ObjectStoreError):
             async with asyncio.timeout(MARKER_WAIT_S):
-                await self._store_marker()
+                await self._store_conflict_marker()
 
-    async def _store_marker(self) -> None:
+    async def _store_conflict_marker(self) -> None:
         if self._ownership.owes_marker:
-            await self._check()
+            await self._check_ownership()
 
     async def _run_forever(self, work: Callable[[], Awaitable[None]], interval_s: float, backoff: int = 1) -> None:
         retry_s = RETRY_S
@@ -108,7 +108,7 @@ class Sweeper:
                 retry_s = backoff * pause_s
             await asyncio.sleep(pause_s)
 
-    async def _check(self) -> None:
+    async def _check_ownership(self) -> None:
         try:
             self._may_delete = await self._ownership.check()
         except ObjectStoreError:
@@ -124,8 +124,8 @@ class Sweeper:
             await self._delete_garbage(listed)
 
     async def _delete_garbage(self, listed: Sequence[ObjectInfo]) -> None:
-        folders = await self._compute(partial(layout.folders_in, (info.key for info in listed)))
-        await self._check()
+        folders = await self._compute(partial(layout.parse_partition_folders, (info.key for info in listed)))
+        await self._check_ownership()
         self._failed_writes = 0
         self._write_error = None
         for group, folder in sorted(folders.items()):
@@ -133,11 +133,11 @@ class Sweeper:
             if group in image.groups or group >= image.next_group_id:
                 await self._sweep_partition(group, folder)
             elif CONTROLLER_GROUP in self._replicas.led_replicas:
-                await self._sweep_deleted(group, folder)
+                await self._sweep_deleted_partition(group, folder)
         if self._write_error is not None:
             raise self._write_error
 
-    async def _sweep_partition(self, group: GroupId, folder: Folder) -> None:
+    async def _sweep_partition(self, group: GroupId, folder: PartitionFolder) -> None:
         for number, (first_index, name) in enumerate(folder.segments):
             if number % STEP == 0:
                 await pause()
@@ -145,28 +145,29 @@ class Sweeper:
             if replica is None or not replica.can_serve() or not isinstance(replica.machine, PartitionMachine):
                 return
             if replica.machine.manifest.is_garbage(first_index, name, replica.machine.raft_start):
-                await self._delete(layout.segment_key(self._cluster_id, group, name))
+                await self._delete_object(layout.segment_key(self._cluster_id, group, name))
 
-    async def _sweep_deleted(self, group: GroupId, folder: Folder) -> None:
+    async def _sweep_deleted_partition(self, group: GroupId, folder: PartitionFolder) -> None:
         """The tombstone keeps the start of the delay across restarts and changes of the controller."""
         wall_ms = self._clock.wall_ms()
         if not folder.deleted_ms:
-            await self._attempt(self._store.put(layout.tombstone_key(self._cluster_id, group, wall_ms), b""))
+            await self._try_write(self._store.put(layout.tombstone_key(self._cluster_id, group, wall_ms), b""))
         elif wall_ms >= max(folder.deleted_ms) + self._config.delete_delay_ms:
             gone = [
-                await self._delete(layout.segment_key(self._cluster_id, group, name)) for _, name in folder.segments
+                await self._delete_object(layout.segment_key(self._cluster_id, group, name))
+                for _, name in folder.segments
             ]
             if all(gone):
                 for deleted_ms in folder.deleted_ms:
-                    await self._delete(layout.tombstone_key(self._cluster_id, group, deleted_ms))
+                    await self._delete_object(layout.tombstone_key(self._cluster_id, group, deleted_ms))
 
-    async def _delete(self, key: str) -> bool:
+    async def _delete_object(self, key: str) -> bool:
         may_delete = self._may_delete and not self._ownership.has_conflict
-        is_deleted = may_delete and await self._attempt(self._store.delete(key))
+        is_deleted = may_delete and await self._try_write(self._store.delete(key))
         self.deleted += is_deleted
         return is_deleted
 
-    async def _attempt(self, write: Awaitable[None]) -> bool:
+    async def _try_write(self, write: Awaitable[None]) -> bool:
         """Return whether `write` succeeded. One object that cannot be deleted must not keep all later ones."""
         try:
             await write
@@ -174,6 +175,6 @@ class Sweeper:
             self._write_error = self._write_error or error
             self._failed_writes += 1
             if self._failed_writes % CHECK_EVERY_FAILURES == 0:
-                await self._check()
+                await self._check_ownership()
             return False
         return True

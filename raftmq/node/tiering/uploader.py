@@ -24,7 +24,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.errors import DataLoss, RaftmqError
-from raftmq.node.io_interfaces import Anchor, Clock, StorageError
+from raftmq.node.io_interfaces import Clock, LogAnchor, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError, StoreMisconfigured
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.replica.local_replicas import LocalReplicas
@@ -32,9 +32,9 @@ from raftmq.node.replica.log import Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.tiering import segment_object
-from raftmq.node.tiering.bucket import Bucket, Compute
+from raftmq.node.tiering.bucket import Bucket, OffLoopRunner
 from raftmq.node.tiering.losses import MISSING
-from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.ownership import BucketOwnership
 from raftmq.settings import TopicSettings
 
 _log = structlog.get_logger(__name__)
@@ -57,13 +57,13 @@ class Uploader:
         self,
         config: TieredStorage,
         bucket: Bucket,
-        ownership: Ownership,
+        ownership: BucketOwnership,
         replicas: LocalReplicas,
         reader: LogReader,
         maintenance: LogMaintenance,
         image: Callable[[], MetadataImage],
         clock: Clock,
-        compute: Compute,
+        compute: OffLoopRunner,
         entropy: Callable[[int], bytes],
     ) -> None:
         self._config = config
@@ -76,9 +76,9 @@ class Uploader:
         self._clock = clock
         self._compute = compute
         self._entropy = entropy
-        self._working: set[GroupId] = set()
-        self._uploads = asyncio.Semaphore(AT_ONCE)
-        self._backoff_turns = 0
+        self._partitions_in_progress: set[GroupId] = set()
+        self._upload_slots = asyncio.Semaphore(AT_ONCE)
+        self._backoff_intervals = 0
         self.interval_s = 1.0
         self.uploaded_bytes = self.failures = 0
         self.compacted: set[GroupId] = set()
@@ -93,14 +93,14 @@ class Uploader:
                 await asyncio.sleep(self.interval_s)
                 before, visited, led = visited, {}, self._replicas.led_replicas
                 self.compacted &= led.keys()
-                for group in sorted(led.keys() - self._working):
-                    if (led_partition := self._led_partition(group)) is not None:
+                for group in sorted(led.keys() - self._partitions_in_progress):
+                    if (led_partition := self._led_tiered_partition(group)) is not None:
                         visited[group] = led_partition[1].applied_index, led_partition[2]
                         if visited[group] != before.get(group) or (turn + group) % IDLE_TURNS == 0:
-                            self._working.add(group)
-                            tasks.create_task(self._work(group))
+                            self._partitions_in_progress.add(group)
+                            tasks.create_task(self._run_due_steps(group))
 
-    def _led_partition(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
+    def _led_tiered_partition(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
         """Return a partition that this node leads, if it is or was tiered."""
         replica = self._replicas.led_replicas.get(group)
         topic_and_partition = self._image().partition(group)
@@ -123,16 +123,18 @@ class Uploader:
             )
         return None
 
-    async def _work(self, group: GroupId) -> None:
+    async def _run_due_steps(self, group: GroupId) -> None:
         try:
-            while (led := self._led_partition(group)) is not None and await self._step(*led):
+            while (led := self._led_tiered_partition(group)) is not None and await self._expire_evict_or_upload(*led):
                 pass
         except RaftmqError:
             pass  # leadership was lost, or a command timed out: the next visit starts over
         finally:
-            self._working.remove(group)
+            self._partitions_in_progress.remove(group)
 
-    async def _step(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> bool:
+    async def _expire_evict_or_upload(
+        self, replica: Replica, machine: PartitionMachine, settings: TopicSettings
+    ) -> bool:
         """Do the next thing that is due, and return whether there was one."""
         delay_ms = self._config.delete_delay_ms
         if machine.manifest.can_expire(machine.log_start_offset, self._stamp(replica).wall_ms, delay_ms):
@@ -141,28 +143,28 @@ class Uploader:
         if not settings.tiered:
             return False
         due = self._evictable_segments(replica, machine, settings)
-        if not due and self._next_upload(replica, machine, settings) is None:
+        if not due and self._next_upload_index(replica, machine, settings) is None:
             return False
         segment = None
-        async with self._uploads:
+        async with self._upload_slots:
             try:
                 if due:
-                    await self._expect_stored(replica, due)
+                    await self._verify_before_eviction(replica, due)
                 else:
                     segment = await self._upload(replica.id)
             except (ObjectStoreError, CorruptEntry, StorageError, DataLoss) as error:
                 self.failures += 1
                 _log.warning("an upload failed", group=replica.id, error=str(error))
                 # The pause keeps its slot, so that an outage costs little CPU time however many partitions wait.
-                self._backoff_turns = min(2 * self._backoff_turns or 1, BACKOFF_TURNS_MAX)
-                await asyncio.sleep(self._backoff_turns * self.interval_s)
+                self._backoff_intervals = min(2 * self._backoff_intervals or 1, BACKOFF_TURNS_MAX)
+                await asyncio.sleep(self._backoff_intervals * self.interval_s)
                 return False
         if due:
             await self._propose(replica, commands.EvictCommand(LogIndex(due[-1].last_index + 1)))
             return True
         if segment is None:
             return False
-        self._backoff_turns = 0
+        self._backoff_intervals = 0
         self.uploaded_bytes += segment.object_bytes
         await self._propose(replica, commands.OffloadCommand(segment, self._bucket.cluster_id))
         return machine.manifest.next_index > segment.first_index
@@ -176,7 +178,7 @@ class Uploader:
         maintenance = self._maintenance
 
         def is_due(segment: RemoteSegment) -> bool:
-            return _exceeds_retention(
+            return _exceeds_local_retention(
                 settings, wall_ms - segment.last_wall_ms, extents.size_from(LogIndex(segment.last_index + 1))
             )
 
@@ -186,7 +188,7 @@ class Uploader:
         kept_from, _ = maintenance.removable_prefix(replica, self._clock.tick(), maintenance.held_bytes_max)
         return [segment for segment in due if segment.last_index < kept_from]
 
-    async def _expect_stored(self, replica: Replica, due: Sequence[RemoteSegment]) -> None:
+    async def _verify_before_eviction(self, replica: Replica, due: Sequence[RemoteSegment]) -> None:
         """Read the segments that are about to leave the disks from the store, and store the damaged ones again.
 
         They were read back after their upload, but that may be long ago.
@@ -194,8 +196,10 @@ class Uploader:
         Raises StoreMisconfigured if it has none of a sample of the segments that this and other partitions evicted
         earlier. It is then another store, or one that loses everything. Raises DataLoss if an object cannot be rebuilt.
         """
-        others = (self._witnesses(other) for other in self._replicas.groups.values() if other is not replica)
-        witnesses = self._witnesses(replica) + [
+        others = (
+            self._sample_evicted_segments(other) for other in self._replicas.groups.values() if other is not replica
+        )
+        witnesses = self._sample_evicted_segments(replica) + [
             witness for candidates in islice(filter(None, others), WITNESSES_MAX) for witness in candidates
         ]
         if witnesses and await self._are_all_missing(witnesses):
@@ -205,30 +209,30 @@ class Uploader:
             )
         for segment in due:
             is_live = segment.next_offset > replica.machine.log_start_offset
-            if is_live and await self._bucket.problem(replica.id, segment, whole=True):
-                await self._store_again(replica, segment)
+            if is_live and await self._bucket.diagnose_segment(replica.id, segment, whole=True):
+                await self._reupload_segment(replica, segment)
 
     async def _are_all_missing(self, segments: Sequence[tuple[GroupId, RemoteSegment]]) -> bool:
         for group, segment in segments:
             try:
-                if await self._bucket.problem(group, segment) != MISSING:
+                if await self._bucket.diagnose_segment(group, segment) != MISSING:
                     return False
             except StoreMisconfigured:  # An archived object exists. Any other cause also fails the next request.
                 return False
         return True
 
-    def _witnesses(self, replica: Replica) -> list[tuple[GroupId, RemoteSegment]]:
+    def _sample_evicted_segments(self, replica: Replica) -> list[tuple[GroupId, RemoteSegment]]:
         """Return the newest segments that a partition has evicted, newest first, and its oldest one."""
         manifest = replica.manifest
         start = replica.machine.log_start_offset
         if manifest is None or manifest.cluster_id != self._bucket.cluster_id:
             return []
-        segments = manifest.live_before(replica.row.raft_start, start, WITNESSES_MAX)[::-1]
+        segments = manifest.live_segments_before(replica.row.raft_start, start, WITNESSES_MAX)[::-1]
         if len(segments) == WITNESSES_MAX:
-            segments[-1] = next(manifest.after_offset(start))
+            segments[-1] = next(manifest.segments_after_offset(start))
         return [(replica.id, segment) for segment in segments]
 
-    async def _store_again(self, replica: Replica, segment: RemoteSegment) -> None:
+    async def _reupload_segment(self, replica: Replica, segment: RemoteSegment) -> None:
         if segment.first_index < replica.row.raft_start:
             raise DataLoss(
                 f"the object {segment.name} is lost and its first records were deleted, so it cannot be rebuilt: no "
@@ -242,11 +246,13 @@ class Uploader:
             )
             index = LogIndex(entries[-1].index + 1)
         await self._bucket.put(
-            replica.id, segment, await self._compute(partial(segment_object.rebuild, segment, entries))
+            replica.id, segment, await self._compute(partial(segment_object.rebuild_from_entries, segment, entries))
         )
         _log.warning("an object was stored again", group=replica.id, object=segment.name)
 
-    def _next_upload(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> LogIndex | None:
+    def _next_upload_index(
+        self, replica: Replica, machine: PartitionMachine, settings: TopicSettings
+    ) -> LogIndex | None:
         """Return the index from which to read the next segment, if one is due."""
         extents = replica.extents
         manifest = machine.manifest
@@ -263,14 +269,16 @@ class Uploader:
         age_ms = self._clock.wall_ms() - oldest.last_wall_ms
         size = extents.size_from(first)
         is_worthwhile = size >= config.segment_bytes or age_ms >= config.segment_ms
-        return first if is_worthwhile and _exceeds_retention(settings, age_ms, size) else None
+        return first if is_worthwhile and _exceeds_local_retention(settings, age_ms, size) else None
 
     async def _upload(self, group: GroupId) -> RemoteSegment | None:
         """Store the next segment, if it is still due. Raises the errors of the store and of the disk."""
-        if (led := self._led_partition(group)) is None or (first := self._next_upload(*led)) is None:
+        if (led := self._led_tiered_partition(group)) is None or (first := self._next_upload_index(*led)) is None:
             return None
         replica, machine, _ = led
-        await self._ownership.expect_shared([voter.store for voter in replica.node.membership.voters - {replica.me}])
+        await self._ownership.require_shared_bucket(
+            [voter.store for voter in replica.node.membership.voters - {replica.me}]
+        )
         try:
             previous, entries = await self._read(replica, machine, first)
         except DataLoss:
@@ -293,7 +301,7 @@ class Uploader:
 
     async def _read(
         self, replica: Replica, machine: PartitionMachine, index: LogIndex
-    ) -> tuple[Anchor, list[LogEntry]]:
+    ) -> tuple[LogAnchor, list[LogEntry]]:
         """Return the entries of the segment that begins at `index` or, if retention has overtaken the manifest, at the
         log start. Also return what precedes them. The reads are small, so that they do not hold up consumers.
         """
@@ -325,16 +333,18 @@ class Uploader:
 
     async def _propose(self, replica: Replica, command: commands.TierCommand) -> None:
         if self._replicas.led_replicas.get(replica.id) is replica and replica.can_serve():
-            draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=self._stamp(replica))
+            draft = Proposal(
+                commands.required_entry_version(command), 0, commands.encode(command), stamp=self._stamp(replica)
+            )
             await self._replicas.command(replica.id, draft, COMMAND_MS)
 
 
-def _exceeds_retention(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:
+def _exceeds_local_retention(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:
     """Return whether entries of this age, followed by that many bytes, exceed the topic's local retention."""
     most_bytes = settings.local_retention_bytes
     most_ms = settings.local_retention_ms or (0 if most_bytes else DEFAULT_LOCAL_MS)
     return 0 < most_ms <= age_ms or 0 < most_bytes <= newer_bytes
 
 
-def _anchor(entry: LogEntry) -> Anchor:
-    return Anchor(entry.term, entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)
+def _anchor(entry: LogEntry) -> LogAnchor:
+    return LogAnchor(entry.term, entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)

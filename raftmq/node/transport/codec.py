@@ -38,11 +38,11 @@ from raftmq.core.records.protobuf_wire import encode_field
 from raftmq.core.records.raft_membership_codec import decode_membership, membership_from_proto, membership_to_proto
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import (
-    DiskLevel,
+    DiskSpaceLevel,
     Frame,
     GroupMessage,
     LeaderNotice,
-    LedSet,
+    LedGroupList,
     NodeHeartbeat,
     NodeHeartbeatAck,
 )
@@ -71,7 +71,7 @@ class MalformedFrame(ValueError):
 # -- encoding ------------------------------------------------------------------------------------------------------
 
 
-class Lane(IntEnum):
+class SendPriority(IntEnum):
     """The priority classes of Raft messages in a peer's send queue, from highest to lowest."""
 
     HEARTBEAT = 0
@@ -85,33 +85,33 @@ class Lane(IntEnum):
 
 
 @frozen
-class Piece:
+class EncodedFramePart:
     """A serialised part of a frame (a batch of Raft messages). Pieces that are sent together are concatenated, and form
     one frame again.
     """
 
     data: bytes
-    lane: Lane
+    lane: SendPriority
 
 
-def encode_frame(frame: Frame) -> list[Piece]:
+def encode_frame(frame: Frame) -> list[EncodedFramePart]:
     """Encode a batch of Raft messages (`frame`) as separately queued parts: one for every ``AppendEntries``, and at
     most one for each other priority class.
     """
-    pieces: list[Piece] = []
+    pieces: list[EncodedFramePart] = []
     if frame.heartbeat is not None:
         beat = peer_pb2.Frame()
         _encode_heartbeat(frame.heartbeat, beat.heartbeat)
-        pieces.append(Piece(beat.SerializeToString(), Lane.HEARTBEAT))
+        pieces.append(EncodedFramePart(beat.SerializeToString(), SendPriority.HEARTBEAT))
     if frame.heartbeat_ack is not None:
         ack = peer_pb2.Frame()
         _encode_heartbeat_ack(frame.heartbeat_ack, ack.heartbeat_ack)
-        pieces.append(Piece(ack.SerializeToString(), Lane.HEARTBEAT_ACK))
+        pieces.append(EncodedFramePart(ack.SerializeToString(), SendPriority.HEARTBEAT_ACK))
     control = None
-    data: list[Piece] = []
+    data: list[EncodedFramePart] = []
     for item in frame.messages:
         if isinstance(item.message, AppendEntries):
-            data.append(Piece(_encode_append(item.group, item.message), Lane.DATA))
+            data.append(EncodedFramePart(_encode_append(item.group, item.message), SendPriority.DATA))
         else:
             control = control or peer_pb2.Frame()
             _encode_message(item, control.messages.add())
@@ -125,7 +125,7 @@ def encode_frame(frame: Frame) -> list[Piece]:
             sequence=notice.sequence,
         )
     if control:
-        pieces.append(Piece(control.SerializeToString(), Lane.CONTROL))
+        pieces.append(EncodedFramePart(control.SerializeToString(), SendPriority.CONTROL))
     return pieces + data
 
 
@@ -144,7 +144,7 @@ def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
         return _encode_large_append(group, message)
     frame = peer_pb2.Frame()
     wire = frame.messages.add()
-    wire.CopyFrom(_head("append_entries", message.source, message.target))
+    wire.CopyFrom(_message_template("append_entries", message.source, message.target))
     wire.group = group
     wire.term = message.term
     _fill_append_entries(message, wire.append_entries)
@@ -210,14 +210,14 @@ def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
     """Encode a Raft message directly into the protobuf `to`, which avoids copying its log entries into the frame."""
     message = item.message
     name, fill = _ENCODERS[type(message)]
-    to.CopyFrom(_head(name, message.source, message.target))
+    to.CopyFrom(_message_template(name, message.source, message.target))
     to.group = item.group
     to.term = message.term
     fill(message, getattr(to, name))
 
 
 @lru_cache(maxsize=1_024)
-def _head(body: str, source: ReplicaId, target: ReplicaId) -> peer_pb2.RaftMessage:
+def _message_template(body: str, source: ReplicaId, target: ReplicaId) -> peer_pb2.RaftMessage:
     """Return a protobuf template for Raft messages of type `body` from `source` to `target`. The caller must not modify
     it.
     """
@@ -318,7 +318,7 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
             faults.append(str(error))
     notices: tuple[LeaderNotice, ...] = ()
     if message.notices:
-        notices = tuple(filter(None, map(partial(_decode_or_skip, faults, _decode_notice), message.notices)))
+        notices = tuple(filter(None, map(partial(_decode_or_skip, faults, _decode_leader_notice), message.notices)))
     return DecodedFrame(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
 
 
@@ -343,15 +343,15 @@ def _too_large_error(*numbers: tuple[str, int, int]) -> MalformedFrame:
     return MalformedFrame(f"{what} {value} exceeds the maximum of {limit}")
 
 
-def _index(value: int) -> LogIndex:
+def _validate_index(value: int) -> LogIndex:
     return LogIndex(_check_limit(value, "index"))
 
 
-def _term(value: int) -> Term:
+def _validate_term(value: int) -> Term:
     return Term(_check_limit(value, "term", TERM_MAX))
 
 
-def _group(value: int) -> GroupId:
+def _validate_group_id(value: int) -> GroupId:
     return GroupId(_check_limit(value, "group"))
 
 
@@ -362,15 +362,15 @@ def node_id(value: int) -> NodeId:
     return NodeId(value)
 
 
-_DISK_LEVELS = {level.value: level for level in DiskLevel}
+_DISK_LEVELS = {level.value: level for level in DiskSpaceLevel}
 
 
 def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
     version = _check_limit(wire.led_version, "version of a led set")
     since = _check_limit(wire.led_since, "version of a led set")
-    led = LedSet(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
+    led = LedGroupList(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
     # Treat an unknown disk level from a newer release as the worst known level.
-    disk = _DISK_LEVELS.get(wire.disk_level, DiskLevel.FULL)
+    disk = _DISK_LEVELS.get(wire.disk_level, DiskSpaceLevel.FULL)
     wall_ms = _check_limit(wire.wall_ms, "wall clock", WALL_MS_MAX)
     window_ms = _check_limit(wire.downgrade_window_ms, "downgrade window")
     kafka_port = _check_limit(wire.kafka_port, "port for Kafka's clients", PORT_MAX)
@@ -414,15 +414,15 @@ def _decode_terms(wire: peer_pb2.LedSet) -> dict[GroupId, Term]:
     if len(terms) != len(wire.groups):
         raise MalformedFrame("a heartbeat lists the same Raft group twice")
     if terms:  # there may be thousands of groups: check only the largest values
-        _group(max(wire.groups))
-        _term(max(wire.terms))
+        _validate_group_id(max(wire.groups))
+        _validate_term(max(wire.terms))
     return cast(dict[GroupId, Term], terms)
 
 
-def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
+def _decode_leader_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
     return LeaderNotice(
-        _group(wire.group),
-        _term(wire.term),
+        _validate_group_id(wire.group),
+        _validate_term(wire.term),
         node_id(wire.leader_node),
         tuple(map(node_id, wire.in_sync)),
         _check_limit(wire.sequence, "sequence"),
@@ -456,7 +456,9 @@ _Address = tuple[ReplicaId, ReplicaId, Term]
 
 
 def _decode_request_vote(address: _Address, wire: peer_pb2.RequestVote) -> Message:
-    return RequestVote(*address, _index(wire.last_index), _term(wire.last_term), wire.pre_vote, wire.transfer)
+    return RequestVote(
+        *address, _validate_index(wire.last_index), _validate_term(wire.last_term), wire.pre_vote, wire.transfer
+    )
 
 
 def _decode_vote_reply(address: _Address, wire: peer_pb2.VoteReply) -> Message:
@@ -501,7 +503,7 @@ def _decode_append_reply(address: _Address, wire: Any) -> Message:
 
 
 def _decode_group_heartbeat(address: _Address, wire: peer_pb2.Heartbeat) -> Message:
-    return Heartbeat(*address, _index(wire.commit_index), _check_limit(wire.round, "round"))
+    return Heartbeat(*address, _validate_index(wire.commit_index), _check_limit(wire.round, "round"))
 
 
 def _decode_heartbeat_reply(address: _Address, wire: peer_pb2.HeartbeatReply) -> Message:
@@ -510,7 +512,7 @@ def _decode_heartbeat_reply(address: _Address, wire: peer_pb2.HeartbeatReply) ->
 
 def _decode_install_snapshot(address: _Address, wire: peer_pb2.InstallSnapshot) -> Message:
     membership = membership_from_proto(wire.membership)
-    meta = SnapshotMeta(_index(wire.index), _term(wire.term), membership)
+    meta = SnapshotMeta(_validate_index(wire.index), _validate_term(wire.term), membership)
     return InstallSnapshot(*address, meta, _check_limit(wire.admission, "admission"))
 
 
@@ -536,12 +538,12 @@ _DECODERS = {name: decode for _, name, _, decode in _BODIES}
 # -- offers ------------------------------------------------------------------------------------------------------------
 
 
-def encode_offer(offer: Offer) -> bytes:
+def encode_relay_offer(offer: Offer) -> bytes:
     routes = [peer_pb2.RelayRoute(to_node=node, relays=path) for node, path in offer.items()]
     return peer_pb2.SendResponse(offer=peer_pb2.RelayOffer(routes=routes)).SerializeToString()
 
 
-def decode_offer(response: bytes) -> Offer:
+def decode_relay_offer(response: bytes) -> Offer:
     """Return the offer in a ``SendResponse``. A malformed one offers nothing."""
     try:
         routes = peer_pb2.SendResponse.FromString(response).offer.routes

@@ -38,7 +38,7 @@ async def probe(
     A name with several addresses is gone when all of them are.
     """
     greeting = GREETING if is_proxied and is_plain_text else client_hello()
-    greet = _greet_through_proxy if is_proxied else _greet
+    greet = _probe_through_proxy if is_proxied else _probe_address
     try:
         async with asyncio.timeout(timeout_s):
             addresses = {str(info[4][0]) for info in await resolve(host, port)}
@@ -51,14 +51,16 @@ async def probe(
     return ProbeResult.GONE
 
 
-async def _greet_through_proxy(address: str, port: int, greeting: bytes) -> ProbeResult:
+async def _probe_through_proxy(address: str, port: int, greeting: bytes) -> ProbeResult:
     """Probe twice, because a proxy that is exiting may still accept the first connection and then drop it."""
-    greet = partial(_greet, address, port, greeting, if_refused=ProbeResult.UNKNOWN)
+    greet = partial(_probe_address, address, port, greeting, if_refused=ProbeResult.UNKNOWN)
     verdict = await greet()
     return await greet() if verdict is ProbeResult.GONE else verdict
 
 
-async def _greet(address: str, port: int, greeting: bytes, if_refused: ProbeResult = ProbeResult.GONE) -> ProbeResult:
+async def _probe_address(
+    address: str, port: int, greeting: bytes, if_refused: ProbeResult = ProbeResult.GONE
+) -> ProbeResult:
     try:
         reader, writer = await asyncio.open_connection(address, port)
         try:

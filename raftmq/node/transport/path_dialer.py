@@ -18,8 +18,14 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.transport.peer_rpc_client import BULK_PINGS
 from raftmq.node.transport.route_table import DIRECT, Path
 from raftmq.node.transport.tunnel import open_tunnel
-from raftmq.node.transport.wire.http2_connection import Pings
-from raftmq.node.transport.wire.outbound import OutboundConnection, call_unary, close_connection, dial, shake_hands
+from raftmq.node.transport.wire.http2_connection import KeepaliveSettings
+from raftmq.node.transport.wire.outbound import (
+    OutboundConnection,
+    call_unary,
+    close_connection,
+    dial,
+    perform_handshakes,
+)
 
 CHECK_PATH = "/raftmq.internal.v1.Peer/CheckPath"
 CHECK_TIMEOUT_S = 1.5
@@ -35,7 +41,7 @@ class PathDialer:
         self._security = security
         self._find_address = find_address
 
-    async def dial(self, node: NodeId, path: Path, pings: Pings, timeout_s: float) -> OutboundConnection:
+    async def dial(self, node: NodeId, path: Path, pings: KeepaliveSettings, timeout_s: float) -> OutboundConnection:
         """Connect to `node`, allowing `timeout_s` for each link on the way. Raises OSError."""
         async with asyncio.timeout(timeout_s * (len(path) + 1)):
             return await self._dial(node, path, pings)
@@ -56,20 +62,20 @@ class PathDialer:
             return False
         return True
 
-    async def _dial(self, node: NodeId, path: Path, pings: Pings) -> OutboundConnection:
+    async def _dial(self, node: NodeId, path: Path, pings: KeepaliveSettings) -> OutboundConnection:
         address = self._find_address(node)
         security = self._security
         if path == DIRECT:
             return await dial(address, node, security, pings)
         if security.accepts_both and await self._needs_plain_text(node, path, pings):
             security = PLAIN_TEXT
-        return await shake_hands(await self._open_tunnel(node, path, pings), address, node, security, pings)
+        return await perform_handshakes(await self._open_tunnel(node, path, pings), address, node, security, pings)
 
-    async def _open_tunnel(self, node: NodeId, path: Path, pings: Pings) -> socket.socket:
+    async def _open_tunnel(self, node: NodeId, path: Path, pings: KeepaliveSettings) -> socket.socket:
         relay = await self._dial(path[-1], path[:-1], replace(BULK_PINGS, slack=pings.slack))
         return await open_tunnel(relay, self._cluster_id, node)
 
-    async def _needs_plain_text(self, node: NodeId, path: Path, pings: Pings) -> bool:
+    async def _needs_plain_text(self, node: NodeId, path: Path, pings: KeepaliveSettings) -> bool:
         """Return whether `node` does not speak TLS yet, while the cluster migrates to it."""
         reader, writer = await asyncio.open_connection(sock=await self._open_tunnel(node, path, pings))
         try:

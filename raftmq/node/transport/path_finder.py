@@ -47,7 +47,7 @@ OUTAGES_TOLERATED = 2
 _log = structlog.get_logger(__name__)
 
 
-class PathUser(Protocol):
+class RoutedTransport(Protocol):
     """The transport for which paths are chosen."""
 
     @property
@@ -60,12 +60,12 @@ class PathUser(Protocol):
     def on_path_changed(self, node: NodeId) -> None:
         """Move the connections to `node` to its new path."""
 
-    def announce(self, offer: Offer) -> None:
+    def announce_relay_offer(self, offer: Offer) -> None:
         """Send this node's offer to the peers that are connected to it, and to those that connect later."""
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerPathState:
     node: NodeId
     path: Path = DIRECT
     is_connected: bool = False
@@ -89,19 +89,19 @@ class _Peer:
 class PathFinder:
     """Keeps a path for each peer. Events about other nodes, or about a path that is no longer in use, are ignored."""
 
-    def __init__(self, me: NodeId, user: PathUser, rng: Random) -> None:
-        self._me = me
-        self._user = user
+    def __init__(self, me: NodeId, user: RoutedTransport, rng: Random) -> None:
+        self._node_id = me
+        self._transport = user
         self._rng = rng
         self._routes = RouteTable(me)
-        self._peers: dict[NodeId, _Peer] = {}
+        self._peers: dict[NodeId, _PeerPathState] = {}
         self._tasks = BackgroundTasks("paths to peers")
-        self._offer: Offer = {}
+        self._own_relay_offer: Offer = {}
         self._is_offer_due = False
 
     def add_peer(self, node: NodeId) -> None:
-        self._peers[node] = _Peer(node)
-        self._schedule_offer()
+        self._peers[node] = _PeerPathState(node)
+        self._schedule_offer_update()
 
     def remove_peer(self, node: NodeId) -> None:
         self.on_stream_down(node)
@@ -114,7 +114,7 @@ class PathFinder:
     async def has_detour(self, node: NodeId) -> bool:
         """Return whether `node` answers through other nodes within ``DETOUR_WAIT_S``."""
         try:
-            async with asyncio.timeout(DETOUR_WAIT_S * self._user.slack(node)):
+            async with asyncio.timeout(DETOUR_WAIT_S * self._transport.slack(node)):
                 return await self._race_paths(node, lambda: self._routes.list_detours(node)) is not None
         except TimeoutError:
             return False
@@ -135,15 +135,15 @@ class PathFinder:
         if (peer := self._peers.get(node)) is not None:
             peer.is_connected = False
             self._routes.remove_neighbour(node)
-            self._schedule_offer()
+            self._schedule_offer_update()
 
     def on_offer(self, node: NodeId, offer: Offer) -> None:
         sender = self._peers.get(node)
         if sender is None or not sender.is_connected or sender.path != DIRECT:
             return
         self._routes.set_neighbour(node, offer)
-        self._schedule_offer()
-        if offer.get(self._me, DIRECT) != DIRECT:
+        self._schedule_offer_update()
+        if offer.get(self._node_id, DIRECT) != DIRECT:
             self._start_search(sender)  # Its link to this node has failed, and a wrong MTU would hit ours next.
         for peer in self._peers.values():
             if peer.has_failed and not peer.is_connected:
@@ -161,39 +161,39 @@ class PathFinder:
         peer = self._peers.get(node)
         now = asyncio.get_running_loop().time()
         if peer is not None and peer.is_connected and peer.path == DIRECT and now >= peer.ignores_stalls_until:
-            peer.ignores_stalls_until = now + RECHECK_S * self._user.slack(node)
+            peer.ignores_stalls_until = now + RECHECK_S * self._transport.slack(node)
             self._start_search(peer)
 
     # -- offers ------------------------------------------------------------------------------------------------------
 
-    def _schedule_offer(self) -> None:
+    def _schedule_offer_update(self) -> None:
         if not self._is_offer_due:
             self._is_offer_due = True
-            self._tasks.spawn(self._update_offer())
+            self._tasks.spawn(self._update_relay_offer())
 
-    async def _update_offer(self) -> None:
+    async def _update_relay_offer(self) -> None:
         await asyncio.sleep(OFFER_DELAY_S)
         self._is_offer_due = False
-        if (offer := self._routes.make_offer(self._peers)) != self._offer:
-            self._offer = offer
-            self._user.announce(offer)
+        if (offer := self._routes.make_offer(self._peers)) != self._own_relay_offer:
+            self._own_relay_offer = offer
+            self._transport.announce_relay_offer(offer)
 
     # -- leaving a path ----------------------------------------------------------------------------------------------
 
-    def _start_search(self, peer: _Peer) -> None:
+    def _start_search(self, peer: _PeerPathState) -> None:
         if peer.path == DIRECT and not self._routes.list_detours(peer.node):
             self._on_no_path(peer)
         elif peer.search is None or peer.search.done():
-            peer.search = self._tasks.spawn(self._search(peer))
+            peer.search = self._tasks.spawn(self._search_for_path(peer))
 
-    def _on_no_path(self, peer: _Peer) -> None:
+    def _on_no_path(self, peer: _PeerPathState) -> None:
         """Handle a peer that no other path reaches, so that its failure says nothing against the direct one."""
         peer.has_timed_out = False
         if not peer.is_connected:
             peer.outages = 0
-            self._switch(peer, DIRECT)
+            self._switch_path(peer, DIRECT)
 
-    async def _search(self, peer: _Peer) -> None:
+    async def _search_for_path(self, peer: _PeerPathState) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         detour = await self._race_paths(peer.node, lambda: self._rank_detours(peer))
@@ -212,15 +212,15 @@ class PathFinder:
                 return  # The peer was not listening yet, for example.
             self._count_outage(peer)
         peer.has_timed_out = False
-        self._switch(peer, detour if peer.outages > OUTAGES_TOLERATED else winner)
+        self._switch_path(peer, detour if peer.outages > OUTAGES_TOLERATED else winner)
 
-    def _count_outage(self, peer: _Peer) -> None:
+    def _count_outage(self, peer: _PeerPathState) -> None:
         now = asyncio.get_running_loop().time()
         is_relapse = now - peer.direct_since < RELAPSE_S
         peer.outages = peer.outages + 1 if is_relapse else 1
         peer.direct_since = now
 
-    def _rank_detours(self, peer: _Peer) -> list[Path]:
+    def _rank_detours(self, peer: _PeerPathState) -> list[Path]:
         """Prefer short paths, and then the current one. Chance spreads the load over equal relays. If relays have
         failed, the direct path is the last resort, steady or not."""
         detours = self._routes.list_detours(peer.node)
@@ -237,7 +237,7 @@ class PathFinder:
         failures = 0
 
         async def check(path: Path) -> None:
-            results.put_nowait(path if await self._user.check_path(node, path) else None)
+            results.put_nowait(path if await self._transport.check_path(node, path) else None)
 
         try:
             while True:
@@ -246,7 +246,7 @@ class PathFinder:
                 elif failures == len(checks):
                     return None
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(HEAD_START_S * self._user.slack(node)):
+                    async with asyncio.timeout(HEAD_START_S * self._transport.slack(node)):
                         if (winner := await results.get()) is not None:
                             return winner
                     failures += 1
@@ -254,7 +254,7 @@ class PathFinder:
             for task in checks.values():
                 task.cancel()
 
-    def _switch(self, peer: _Peer, path: Path) -> None:
+    def _switch_path(self, peer: _PeerPathState, path: Path) -> None:
         if path == peer.path:
             return
         peer.cancel_tasks()  # This may include the caller, which has nothing left to do.
@@ -265,27 +265,27 @@ class PathFinder:
             peer.direct_since = asyncio.get_running_loop().time()
             _log.info("connections to a peer are dialled directly again", peer=peer.node)
         else:
-            peer.recheck = self._tasks.spawn(self._return_when_steady(peer))
+            peer.recheck = self._tasks.spawn(self._restore_direct_when_stable(peer))
             _log.warning("connections to a peer are relayed", peer=peer.node, relays=list(path))
         self.on_stream_down(peer.node)
-        self._user.on_path_changed(peer.node)
+        self._transport.on_path_changed(peer.node)
 
-    async def _return_when_steady(self, peer: _Peer) -> None:
+    async def _restore_direct_when_stable(self, peer: _PeerPathState) -> None:
         needed = CHECKS_MIN * 2 ** min(peer.outages - 1, DOUBLINGS_MAX)
         passed = 0
         while passed < needed:
             await asyncio.sleep(RECHECK_S)
             passed = passed + 1 if await self._is_direct_path_good(peer) else 0
-        self._switch(peer, DIRECT)
+        self._switch_path(peer, DIRECT)
 
-    async def _is_direct_path_good(self, peer: _Peer) -> bool:
+    async def _is_direct_path_good(self, peer: _PeerPathState) -> bool:
         """Return whether the direct path would win a race. The relays are checked only if it is slow."""
         loop = asyncio.get_running_loop()
-        head_start_ends = loop.time() + HEAD_START_S * self._user.slack(peer.node)
-        if not await self._user.check_path(peer.node, DIRECT):
+        head_start_ends = loop.time() + HEAD_START_S * self._transport.slack(peer.node)
+        if not await self._transport.check_path(peer.node, DIRECT):
             return False
         if (late_s := loop.time() - head_start_ends) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(late_s):
-                    return not await self._user.check_path(peer.node, peer.path)
+                    return not await self._transport.check_path(peer.node, peer.path)
         return True

@@ -27,7 +27,7 @@ AddressInfo = tuple[Any, ...]
 
 
 @dataclass(slots=True)
-class _Name:
+class _HostLookup:
     """What is known about one host and port. The lookup's thread sets both results before it completes ``lookup``."""
 
     addresses: tuple[AddressInfo, ...] = ()
@@ -43,7 +43,7 @@ class Resolver:
     """
 
     def __init__(self) -> None:
-        self._names: dict[tuple[str, int], _Name] = {}
+        self._lookups_by_address: dict[tuple[str, int], _HostLookup] = {}
 
     async def resolve(self, host: str, port: int) -> tuple[AddressInfo, ...]:
         """Return the current TCP addresses of `host`, or the last known ones while name servers are slow or failing.
@@ -53,7 +53,7 @@ class Resolver:
         with suppress(ValueError):
             ip_address(host)
             return tuple(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
-        name = self._names.setdefault((host, port), _Name())
+        name = self._lookups_by_address.setdefault((host, port), _HostLookup())
         if name.lookup is None or name.lookup.done():
             name.lookup, name.started_at = Future(), time.monotonic()
             name.lookup.set_running_or_notify_cancel()  # From here on, a caller that gives up cannot cancel it.
@@ -69,7 +69,7 @@ class Resolver:
         raise socket.gaierror(f"cannot resolve {host}: {name.error or 'the name server has not answered yet'}")
 
 
-def _look_up(host: str, port: int, name: _Name, lookup: Future[None]) -> None:
+def _look_up(host: str, port: int, name: _HostLookup, lookup: Future[None]) -> None:
     try:
         name.addresses = tuple(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         name.error = ""

@@ -26,25 +26,29 @@ RELAYS_MAX = 3
 
 class RouteTable:
     def __init__(self, me: NodeId) -> None:
-        self._me = me
-        self._offers: dict[NodeId, Offer] = {}
+        self._node_id = me
+        self._relay_offers_by_neighbour: dict[NodeId, Offer] = {}
 
     def set_neighbour(self, node: NodeId, offer: Offer) -> None:
-        self._offers[node] = offer
+        self._relay_offers_by_neighbour[node] = offer
 
     def remove_neighbour(self, node: NodeId) -> None:
-        self._offers.pop(node, None)
+        self._relay_offers_by_neighbour.pop(node, None)
 
     def is_neighbour(self, node: NodeId) -> bool:
-        return node in self._offers
+        return node in self._relay_offers_by_neighbour
 
     def list_detours(self, target: NodeId) -> list[Path]:
         """Return the offered paths to `target`, at most one for each neighbour, with the shortest first."""
-        paths = [(neighbour, *offer[target]) for neighbour, offer in self._offers.items() if target in offer]
-        return sorted((path for path in paths if self._is_valid(path, target)), key=lambda path: (len(path), path))
+        paths = [
+            (neighbour, *offer[target])
+            for neighbour, offer in self._relay_offers_by_neighbour.items()
+            if target in offer
+        ]
+        return sorted((path for path in paths if self._is_valid_path(path, target)), key=lambda path: (len(path), path))
 
-    def _is_valid(self, path: Path, target: NodeId) -> bool:
-        nodes = (self._me, *path, target)
+    def _is_valid_path(self, path: Path, target: NodeId) -> bool:
+        nodes = (self._node_id, *path, target)
         return len(path) <= RELAYS_MAX and len(set(nodes)) == len(nodes)
 
     def make_offer(self, peers: Iterable[NodeId]) -> Offer:

@@ -10,7 +10,7 @@ from raftmq.core.records.log_entry import decode as decode_entry
 from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import (
-    Anchor,
+    LogAnchor,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
@@ -108,7 +108,7 @@ def _decode_head(wire: peer_pb2.SnapshotHead) -> SnapshotHead:
         SnapshotMeta(LogIndex(wire.index), Term(wire.term), membership_from_proto(wire.membership)),
         wire.chain,
         LogIndex(wire.raft_start),
-        Anchor(
+        LogAnchor(
             Term(wire.anchor_term),
             wire.anchor_chain,
             Offset(wire.anchor_offset),

@@ -18,11 +18,18 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.exchanges.consistent_hash import HASH_HEADER, HASH_PROPERTY, PROPERTIES
 from raftmq.core.metadata import policy_definitions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
-from raftmq.core.metadata.policy_definitions import AT_ONCE_MS, QUORUM, STREAM, interval_ms, overflow_of, queue_type
+from raftmq.core.metadata.policy_definitions import (
+    AT_ONCE_MS,
+    QUORUM,
+    STREAM,
+    overflow_behavior,
+    parse_interval_ms,
+    queue_type,
+)
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.wire import field_tables
-from raftmq.protocols.amqp.wire.errors import AmqpError, Code, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, describe_resource, precondition_failed
 from raftmq.protocols.amqp.wire.field_tables import Table
 from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX
 from raftmq.settings import QueueSettings
@@ -52,7 +59,7 @@ _KINDS = {name: kind for kind, name in EXCHANGE_TYPES.items()}
 _DEPTH_MAX = 2**62
 
 
-def own_name(name: str) -> str:
+def to_broker_name(name: str) -> str:
     """Translate the name of an AMQP queue or exchange in the default virtual host "/" to its raftmq topic or exchange
     name.
     """
@@ -102,7 +109,7 @@ class Declaration:
     @property
     def rejects_overflow(self) -> bool:
         """Whether a full queue rejects new messages, instead of dropping its oldest ones."""
-        return overflow_of(self.arguments.get("x-overflow", "drop-head"), self.arguments) != "drop-head"
+        return overflow_behavior(self.arguments.get("x-overflow", "drop-head"), self.arguments) != "drop-head"
 
     @property
     def dead_letters_overflow(self) -> bool:
@@ -123,17 +130,17 @@ class Declaration:
         return _KINDS[self.arguments["x-delayed-type"] if self.type == DELAYED else self.type]
 
     @property
-    def has_zero_length(self) -> bool:
+    def has_zero_length_limit(self) -> bool:
         """Whether ``x-max-length`` or ``x-max-length-bytes`` is 0, so that the queue cannot store any message."""
         limits = self.arguments.get("x-max-length"), self.arguments.get("x-max-length-bytes")
         return 0 in limits and not self.is_stream
 
     @property
-    def is_immediate(self) -> bool:
+    def needs_immediate_delivery(self) -> bool:
         """Whether the queue has a length limit or message TTL of 0, so that a message is lost unless a consumer takes
         it at once.
         """
-        return self.has_zero_length or self.arguments.get("x-message-ttl") == 0
+        return self.has_zero_length_limit or self.arguments.get("x-message-ttl") == 0
 
     @property
     def has_two_priorities(self) -> bool:
@@ -152,7 +159,7 @@ class Declaration:
 
 
 @lru_cache(4_096)
-def from_label(label: str) -> Declaration | None:
+def parse_stored_declaration(label: str) -> Declaration | None:
     """Parse a queue or exchange declaration from its stored JSON text. Return None if the text is empty or invalid."""
     try:
         stored = json.loads(label)
@@ -168,15 +175,17 @@ def from_label(label: str) -> Declaration | None:
         is_sound = isinstance(declared.name, str) and all(
             rules[name](value) for name, value in declared.arguments.items()
         )
-        is_sound = is_sound and _integer_rule(0)(declared.first_offset)
+        is_sound = is_sound and _integer_range_validator(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
     return declared if is_sound else None
 
 
-def exchange_of(record: ExchangeRecord) -> Declaration:
-    return from_label(record.label) or Declaration(local_name(record.name), type=EXCHANGE_TYPES[record.kind])
+def exchange_declaration_of(record: ExchangeRecord) -> Declaration:
+    return parse_stored_declaration(record.label) or Declaration(
+        local_name(record.name), type=EXCHANGE_TYPES[record.kind]
+    )
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
@@ -184,51 +193,54 @@ def exchange_of(record: ExchangeRecord) -> Declaration:
 Rule = Callable[[Any], bool]
 
 
-def _integer_rule(low: int, high: int = 2**63 - 1) -> Rule:
+def _integer_range_validator(low: int, high: int = 2**63 - 1) -> Rule:
     return lambda value: isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
 
 
-def _choice_rule(*choices: str) -> Rule:
+def _choice_validator(*choices: str) -> Rule:
     return lambda value: isinstance(value, str) and value in choices
 
 
-def _is_name(value: Any) -> bool:
+def _is_short_string(value: Any) -> bool:
     return isinstance(value, str) and len(value.encode()) <= field_tables.SHORT_BYTES_MAX
 
 
-def _is_flag(value: Any) -> bool:
+def _is_boolean(value: Any) -> bool:
     return isinstance(value, bool)
 
 
 _OF_QUEUES: Mapping[str, Rule] = {
-    "x-queue-type": _choice_rule("classic", "quorum"),
-    "x-message-ttl": _integer_rule(0, TTL_MS_MAX),
-    "x-expires": _integer_rule(1, TTL_MS_MAX),
-    "x-max-length": _integer_rule(0),
-    "x-max-length-bytes": _integer_rule(0),
-    "x-overflow": _choice_rule("drop-head", "reject-publish", "reject-publish-dlx"),
-    "x-max-priority": _integer_rule(0, 255),
-    "x-delivery-limit": _integer_rule(-1, 9_999),
-    "x-single-active-consumer": _is_flag,
-    "x-dead-letter-exchange": _is_name,
-    "x-dead-letter-routing-key": _is_name,
-    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
+    "x-queue-type": _choice_validator("classic", "quorum"),
+    "x-message-ttl": _integer_range_validator(0, TTL_MS_MAX),
+    "x-expires": _integer_range_validator(1, TTL_MS_MAX),
+    "x-max-length": _integer_range_validator(0),
+    "x-max-length-bytes": _integer_range_validator(0),
+    "x-overflow": _choice_validator("drop-head", "reject-publish", "reject-publish-dlx"),
+    "x-max-priority": _integer_range_validator(0, 255),
+    "x-delivery-limit": _integer_range_validator(-1, 9_999),
+    "x-single-active-consumer": _is_boolean,
+    "x-dead-letter-exchange": _is_short_string,
+    "x-dead-letter-routing-key": _is_short_string,
+    CONSUMER_TIMEOUT: _integer_range_validator(0, TTL_MS_MAX),
 }
 _OF_STREAMS: Mapping[str, Rule] = {
-    "x-queue-type": _choice_rule(STREAM),
-    "x-max-age": lambda value: interval_ms(value) > 0,
-    "x-max-length-bytes": _integer_rule(0),
-    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
+    "x-queue-type": _choice_validator(STREAM),
+    "x-max-age": lambda value: parse_interval_ms(value) > 0,
+    "x-max-length-bytes": _integer_range_validator(0),
+    CONSUMER_TIMEOUT: _integer_range_validator(0, TTL_MS_MAX),
 }
-_OF_EXCHANGES: Mapping[str, Rule] = {"alternate-exchange": _is_name, "x-delayed-type": _choice_rule(*_KINDS)}
+_OF_EXCHANGES: Mapping[str, Rule] = {
+    "alternate-exchange": _is_short_string,
+    "x-delayed-type": _choice_validator(*_KINDS),
+}
 _OF_HASH_EXCHANGES: Mapping[str, Rule] = {
     **_OF_EXCHANGES,
-    HASH_HEADER: _is_name,
-    HASH_PROPERTY: _choice_rule(*PROPERTIES),
+    HASH_HEADER: _is_short_string,
+    HASH_PROPERTY: _choice_validator(*PROPERTIES),
 }
 _OF_CONSUMERS: Mapping[str, Rule] = {
-    "x-priority": _integer_rule(-(2**63)),
-    CONSUMER_TIMEOUT: _integer_rule(0, TTL_MS_MAX),
+    "x-priority": _integer_range_validator(-(2**63)),
+    CONSUMER_TIMEOUT: _integer_range_validator(0, TTL_MS_MAX),
 }
 WITHOUT_EFFECT = frozenset({
     "x-queue-mode", "x-queue-version", "x-queue-master-locator", "x-queue-leader-locator", "x-ha-policy",
@@ -251,7 +263,7 @@ def parse_queue_declaration(
     name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table, vhost: VirtualHost = DEFAULT_VHOST
 ) -> Declaration:
     """Validate the fields of ``queue.declare``, and raise AmqpError if they are invalid."""
-    queue = resource_name("queue", name, vhost)
+    queue = describe_resource("queue", name, vhost)
     if is_stream := queue_type(arguments) == STREAM:
         if of_queues := [argument for argument in arguments if argument in _OF_QUEUES and argument not in _OF_STREAMS]:
             raise precondition_failed(f"invalid arg '{of_queues[0]}' for {queue}: a stream does not support it")
@@ -270,7 +282,7 @@ def parse_queue_declaration(
     return declared
 
 
-def with_default_type(declared: Declaration, default_queue_type: str) -> Declaration:
+def with_default_queue_type(declared: Declaration, default_queue_type: str) -> Declaration:
     """Give a new queue the default queue type of its virtual host. As in RabbitMQ, a transient queue stays classic."""
     if default_queue_type != QUORUM or not declared.is_durable or "x-queue-type" in declared.arguments:
         return declared
@@ -291,7 +303,7 @@ def parse_exchange_declaration(
         raise precondition_failed(f"unknown exchange type '{kind}'")
     if name.startswith("__"):
         raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
-    exchange = resource_name("exchange", name, vhost)
+    exchange = describe_resource("exchange", name, vhost)
     given = _validate_arguments(arguments, _OF_EXCHANGES, exchange)
     if kind == DELAYED and "x-delayed-type" not in given:
         raise precondition_failed(f"invalid arg 'x-delayed-type' for {exchange}: it is required")
@@ -305,11 +317,11 @@ def parse_exchange_declaration(
 
 def consumer_priority(arguments: Table, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> int:
     """Return the ``x-priority`` of a consumer. Raise AmqpError if the arguments are invalid."""
-    given = _validate_arguments(arguments, _OF_CONSUMERS, f"a consumer of {resource_name('queue', queue, vhost)}")
+    given = _validate_arguments(arguments, _OF_CONSUMERS, f"a consumer of {describe_resource('queue', queue, vhost)}")
     return int(given.get("x-priority", 0))
 
 
-def expect_same(present: Declaration, wanted: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> None:
+def require_equivalent(present: Declaration, wanted: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> None:
     """Raise AmqpError if a redeclaration is not equivalent to the existing one.
 
     Classic and quorum queues count as the same type, so programs that disagree about it can share a queue. The consumer
@@ -326,7 +338,7 @@ def expect_same(present: Declaration, wanted: Declaration, vhost: VirtualHost = 
     pairs += [(name, wanted.arguments.get(name), present.arguments.get(name)) for name in names]
     for name, new, old in pairs:
         if new != old:
-            of = resource_name("exchange" if wanted.type else "queue", wanted.name, vhost)
+            of = describe_resource("exchange" if wanted.type else "queue", wanted.name, vhost)
             raise precondition_failed(
                 f"inequivalent arg '{name}' for {of}: received {_format_value(new)} but current is {_format_value(old)}"
             )
@@ -336,7 +348,7 @@ def _format_value(value: Any) -> str:
     return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
 
 
-def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> QueueSettings:
+def to_queue_group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) -> QueueSettings:
     """Translate an AMQP queue declaration to the settings of the raftmq work queue (queue group) that implements it.
 
     A message that exceeds the delivery limit is kept as a dead letter even without a dead-letter exchange. RabbitMQ
@@ -348,7 +360,7 @@ def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) ->
     fate: Any = "drop" if exchange is None else "park"
     is_limited = "x-max-length" in given or "x-max-length-bytes" in given
     returns_max = given.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT if given.get("x-queue-type") == "quorum" else -1)
-    if declared.is_immediate:
+    if declared.needs_immediate_delivery:
         ttl_ms = min(ttl_ms or AT_ONCE_MS, AT_ONCE_MS)
     return QueueSettings(
         lease_ms=LEASE_MS,
@@ -376,7 +388,7 @@ def group_settings(declared: Declaration, vhost: VirtualHost = DEFAULT_VHOST) ->
 # -- bindings ----------------------------------------------------------------------------------------------------------
 
 
-def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "", exchange: str = "") -> Binding:
+def build_binding(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "", exchange: str = "") -> Binding:
     """Build a binding from the fields of an AMQP bind request. Raise AmqpError if its arguments are invalid.
 
     Fields that this kind of exchange ignores go into the label, so that two bindings that differ only in them remain
@@ -392,13 +404,15 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
                 f"invalid arg 'x-match': must be all, any, all-with-x or any-with-x, not {match!r}"
             )
         names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
-        headers = tuple(sorted(BindingHeader(printable(name), encode_for_matching(arguments[name])) for name in names))
+        headers = tuple(
+            sorted(BindingHeader(printable_header_name(name), encode_for_matching(arguments[name])) for name in names)
+        )
         if not headers and match.startswith("any"):
             headers = (BindingHeader("x-match", b"\0\0"),)  # matches nothing, like "any" of no headers
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
     if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
         label["key"], key = key, ""
-    if kind is ExchangeKind.TOPIC and not _is_plain_pattern(key):
+    if kind is ExchangeKind.TOPIC and not _is_native_topic_pattern(key):
         label["pattern"] = "unchecked"
     if arguments:
         label["arguments"] = arguments
@@ -406,7 +420,7 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
     return Binding(topic, exchange, key, headers, match.startswith("any"), text)
 
 
-def _is_plain_pattern(key: str) -> bool:
+def _is_native_topic_pattern(key: str) -> bool:
     """Return whether an AMQP binding key is also a valid topic pattern in raftmq's native API. A binding whose key is
     not must be marked as such in its stored metadata.
 
@@ -419,7 +433,7 @@ def _is_plain_pattern(key: str) -> bool:
     return True
 
 
-def printable(name: str) -> str:
+def printable_header_name(name: str) -> str:
     """Return a header name as valid Unicode. On the wire, it need not be UTF-8."""
     return name.encode(errors="surrogateescape").decode(errors="replace")
 

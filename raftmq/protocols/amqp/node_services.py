@@ -23,7 +23,7 @@ from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.topology import Topology
 from raftmq.protocols.amqp.transient.broker_adapter import TransientQueueBridge
-from raftmq.protocols.amqp.transient.cluster_registry import Directory
+from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory
 from raftmq.protocols.amqp.transient.gossip import TELL, DirectoryGossip
 from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
 from raftmq.protocols.amqp.transient.remote_server import RemoteQueueServer
@@ -40,7 +40,7 @@ class AmqpNode:
         self.context = context
         self._on_access_change = on_access_change
         # The parts call each other in cycles, so a hook of a part that is built later is looked up when it is called.
-        directory = Directory(
+        directory = TransientQueueDirectory(
             context.cluster.node_id,
             on_own=lambda fact: self.gossip.announce(fact),
             on_others=lambda queue: self.queues.on_remote_change(queue),
@@ -49,7 +49,7 @@ class AmqpNode:
         self.gossip: DirectoryGossip = DirectoryGossip(
             context,
             directory,
-            on_full_update=lambda: self.queues.resolve_conflicts(),
+            on_full_update=lambda: self.queues.resolve_name_conflicts(),
             on_metadata=self._on_metadata_changed,
         )
         self.queues: Queues = Queues(
@@ -74,13 +74,13 @@ class AmqpNode:
         while not cluster.was_current():  # noqa: ASYNC110  there is no event for this
             await asyncio.sleep(PAUSE_S)
         self._on_metadata_changed()
-        self.context.spawn(self._get_ready())
+        self.context.spawn(self._sync_and_mark_ready())
         while True:
             await cluster.change()
             self._on_metadata_changed()
-            self.context.leaders.check_leaders()
+            self.context.leaders.fail_calls_to_old_leaders()
 
-    async def _get_ready(self) -> None:
+    async def _sync_and_mark_ready(self) -> None:
         await self.gossip.sync()
         self._ready.set()
 
@@ -107,7 +107,7 @@ class AmqpNode:
         self.gossip.set_nodes(image.nodes)
         self.queues.follow_metadata()
         if image.topics is not before.topics:
-            self.delayed.follow_metadata()
+            self.delayed.consume_holding_queues()
         if (
             image.rules is not before.rules
             or image.users is not before.users
@@ -118,9 +118,9 @@ class AmqpNode:
     @property
     def peer_methods(self) -> PeerMethods:
         """The calls that other nodes make to this one for transient queues."""
-        return PeerMethods({method: partial(self._handle_peer, method) for method in (TELL, PUT, CALL)})
+        return PeerMethods({method: partial(self._handle_peer_call, method) for method in (TELL, PUT, CALL)})
 
-    async def _handle_peer(self, method: str, request: bytes, _timeout_ms: int) -> bytes:
+    async def _handle_peer_call(self, method: str, request: bytes, _timeout_ms: int) -> bytes:
         try:
             if method == TELL:
                 return await self.gossip.answer(request)

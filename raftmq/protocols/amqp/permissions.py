@@ -39,7 +39,7 @@ def to_read(queue: str) -> Permission:
     return Permission(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=queue, group=GROUP), queue)
 
 
-def to_see(queue: str) -> Permission:
+def to_describe(queue: str) -> Permission:
     return Permission(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=queue), queue)
 
 

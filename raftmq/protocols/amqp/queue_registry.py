@@ -29,7 +29,7 @@ from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
-from raftmq.node.controller.policy_rollout import batch_size
+from raftmq.node.controller.policy_rollout import names_per_batch
 from raftmq.node.monitoring.transient_queues import TransientSample
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.amqp.declarations import Declaration
@@ -39,10 +39,10 @@ from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import ELSEWHERE, Queue
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.streams.stream_delivery import Stream
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, exchange_in
+from raftmq.protocols.amqp.transient.cluster_registry import QueueHome, TransientQueueDirectory, exchange_of_binding
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
-from raftmq.protocols.amqp.transient.remote_client import RemoteNode, RemoteQueue
+from raftmq.protocols.amqp.transient.remote_client import PeerPublisher, RemoteQueue
 from raftmq.v1 import queue_pb2
 
 _log = structlog.get_logger(__name__)
@@ -59,14 +59,14 @@ FACTS_MAX = 300_000
 CATCH_UP_MS = 1_000
 
 
-def is_generated(name: str) -> bool:
+def is_generated_name(name: str) -> bool:
     """Return whether this is a server-generated queue name. Such names are random and cannot be guessed."""
     return _GENERATED_NAME.fullmatch(local_name(name)) is not None
 
 
 def redact_name(name: str) -> str:
     """Return a queue's name for listings. A generated name is shortened, because knowing it grants access."""
-    return f"{name[:-_HIDDEN]}..." if is_generated(name) else name
+    return f"{name[:-_HIDDEN]}..." if is_generated_name(name) else name
 
 
 class Queues:
@@ -78,22 +78,22 @@ class Queues:
     def __init__(
         self,
         context: AmqpContext,
-        directory: Directory,
+        directory: TransientQueueDirectory,
         gossip: DirectoryGossip,
         *,
         route_dead_letter: DeadLetterHandler,
         on_unbound: Callable[[Iterable[str]], Awaitable[None]],
     ) -> None:
         self.route_dead_letter = route_dead_letter
-        self._on_unbound = on_unbound
+        self._on_exchanges_unbound = on_unbound
         self._context = context
         self._directory = directory
         self._gossip = gossip
         self.in_memory: dict[str, MemoryQueue] = {}
         self._image = MetadataImage()
         self._topics: dict[str, Topic] = {}
-        self._nodes: dict[NodeId, RemoteNode] = {}
-        self._leased: WeakValueDictionary[str, LeasedQueue | Stream] = WeakValueDictionary()
+        self._nodes: dict[NodeId, PeerPublisher] = {}
+        self._leased_queues: WeakValueDictionary[str, LeasedQueue | Stream] = WeakValueDictionary()
         """An entry lives as long as a consumer, a message or a task refers to it."""
 
     # -- finding -----------------------------------------------------------------------------------------------------
@@ -109,11 +109,11 @@ class Queues:
             return topic
         if (queue := self.in_memory.get(key)) is not None:
             return queue
-        home = self._home(key)
+        home = self._find_home_node(key)
         if home is None:
             return None
         if home.node not in self._nodes:
-            self._nodes[home.node] = RemoteNode(self._context, home.node, self._gossip.probe)
+            self._nodes[home.node] = PeerPublisher(self._context, home.node, self._gossip.probe)
         remote = RemoteQueue(key, home, self._nodes[home.node])
         remote.declared = self._with_policy(key, home.declared)
         return remote
@@ -126,7 +126,7 @@ class Queues:
             return declared
         return with_matching_policy(self._context.cluster.image, key, declared)
 
-    def _home(self, key: str) -> Home | None:
+    def _find_home_node(self, key: str) -> QueueHome | None:
         """Return the node that hosts the remote transient queue `key`, with the queue's declaration, or None if the
         queue is unknown.
 
@@ -140,21 +140,21 @@ class Queues:
         incarnation = incarnations.virtual_host_incarnation(self._context.cluster.image, key)
         if incarnation is None or self._directory.is_announced(key):
             return None  # it belongs to another incarnation of its virtual host
-        return Home(node, 0, Declaration(local_name(key), durable=False, exclusive=True), incarnation)
+        return QueueHome(node, 0, Declaration(local_name(key), durable=False, exclusive=True), incarnation)
 
     def find_local(self, key: str) -> Queue | None:
         """Look up a queue in this node's local state, without contacting other nodes."""
         source = self.target(key)
         if source is None or isinstance(source, MemoryQueue):
             return source
-        queue = self._leased.get(key)
+        queue = self._leased_queues.get(key)
         if queue is None or queue.is_gone or queue.source.identity != source.identity:
-            self._end_if_replaced(key)
+            self._end_leased_queue_if_stale(key)
             if isinstance(source, Topic) and source.declared.is_stream:
                 queue = Stream(self._context, key, self.on_consumers_changed, source)
             else:
                 queue = LeasedQueue(self._context, key, source.declared, self.on_consumers_changed, source)
-            self._leased[key] = queue
+            self._leased_queues[key] = queue
             queue.owner = ELSEWHERE if source.declared.exclusive else None
         return queue
 
@@ -170,24 +170,24 @@ class Queues:
             source = self.target(key)
             if isinstance(source, MemoryQueue) and not source.claimed.is_set():
                 await source.claimed.wait()
-            elif not isinstance(source, RemoteQueue) or await self._is_at_home(key, source):
+            elif not isinstance(source, RemoteQueue) or await self._exists_on_home_node(key, source):
                 return self.find_local(key)
-            elif self._home(key) == source.home:
+            elif self._find_home_node(key) == source.home:
                 return None
 
-    async def _is_at_home(self, key: str, queue: RemoteQueue) -> bool:
+    async def _exists_on_home_node(self, key: str, queue: RemoteQueue) -> bool:
         try:
             await queue.count(is_use=False)
         except NotFound:
             return False
         except Unavailable:
-            if self._home(key) == queue.home:
+            if self._find_home_node(key) == queue.home:
                 raise
-        return self._home(key) == queue.home
+        return self._find_home_node(key) == queue.home
 
     def consumers(self, key: str) -> int:
         """Return the number of consumers of the queue `key`, summed over all nodes."""
-        queue = self._leased.get(key) or self.in_memory.get(key)
+        queue = self._leased_queues.get(key) or self.in_memory.get(key)
         return (0 if queue is None else queue.local_consumer_count()) + self._directory.consumers(key)
 
     def _has_consumers(self, key: str) -> bool:
@@ -197,7 +197,7 @@ class Queues:
         """Return whether a consumer may be able to take a message: a local one is below its prefetch limit, or another
         node has a consumer.
         """
-        queue = self._leased.get(key)
+        queue = self._leased_queues.get(key)
         return (queue is not None and queue.consumers.credit(1) > 0) or self._directory.consumers(key) > 0
 
     def is_in_exclusive_use(self, queue: Queue) -> bool:
@@ -247,7 +247,7 @@ class Queues:
             self._directory.routes_version += 1
             queue.claimed.set()
         else:
-            self._directory.set_queue(key, Home(self._directory.me, queue.born, declared, queue.vhost_incarnation))
+            self._directory.set_queue(key, QueueHome(self._directory.me, queue.born, declared, queue.vhost_incarnation))
         return queue
 
     async def claim_name(self, queue: MemoryQueue) -> bool:
@@ -255,7 +255,7 @@ class Queues:
         meanwhile, remove the queue and return False.
         """
         try:
-            if not (queue.declared.exclusive and is_generated(queue.key)):
+            if not (queue.declared.exclusive and is_generated_name(queue.key)):
                 await self._gossip.sync()
             if self._directory.home(queue.key) is None and not queue.is_gone:
                 queue.claimed.set()
@@ -277,11 +277,13 @@ class Queues:
             return
         if is_bound:
             self._require_capacity(True)
-            queue.bindings[text] = incarnations.exchange_incarnation(self._context.cluster.image, exchange_in(text))
+            queue.bindings[text] = incarnations.exchange_incarnation(
+                self._context.cluster.image, exchange_of_binding(text)
+            )
         else:
             del queue.bindings[text]
         self._directory.set_binding(queue.key, text, is_bound=is_bound)
-        await (self._gossip.sync() if is_bound else self._announce_unbound([text]))
+        await (self._gossip.sync() if is_bound else self._announce_removed_bindings([text]))
 
     def _require_capacity(self, has_capacity: bool) -> None:
         if not has_capacity or len(self._directory.own) >= FACTS_MAX:
@@ -291,15 +293,15 @@ class Queues:
 
     async def delete(self, *queues: MemoryQueue) -> None:
         """Delete transient queues, and wait until all reachable nodes have been notified."""
-        await self._announce_unbound([text for queue in queues for text in self._remove(queue)])
+        await self._announce_removed_bindings([text for queue in queues for text in self._remove(queue)])
 
     def delete_now(self, queue: MemoryQueue) -> None:
         if bindings := self._remove(queue):
-            self._context.spawn(self._announce_unbound(bindings))
+            self._context.spawn(self._announce_removed_bindings(bindings))
 
-    async def _announce_unbound(self, bindings: Iterable[str]) -> None:
+    async def _announce_removed_bindings(self, bindings: Iterable[str]) -> None:
         await self._gossip.sync()
-        await self._on_unbound(set(map(exchange_in, bindings)))
+        await self._on_exchanges_unbound(set(map(exchange_of_binding, bindings)))
 
     def _remove(self, queue: MemoryQueue) -> Iterable[str]:
         """Remove a queue, and return its bindings."""
@@ -309,7 +311,7 @@ class Queues:
         queue.end()
         self._directory.routes_version += 1
         self._directory.set_queue(queue.key, None)
-        self._directory.set_consumers(queue.key, 0, is_exclusive=False)
+        self._directory.set_consumer_count(queue.key, 0, is_exclusive=False)
         for text in queue.bindings:
             self._directory.set_binding(queue.key, text, is_bound=False)
         return queue.bindings
@@ -321,11 +323,11 @@ class Queues:
         if not queue.declared.exclusive and not (is_here and queue.is_gone):
             first = next(iter(queue.consumers), None)
             is_exclusive = first is not None and first.is_exclusive
-            self._directory.set_consumers(queue.key, queue.local_consumer_count(), is_exclusive=is_exclusive)
+            self._directory.set_consumer_count(queue.key, queue.local_consumer_count(), is_exclusive=is_exclusive)
         if isinstance(queue, MemoryQueue):
-            self._check_consumers(queue)
+            self._auto_delete_if_abandoned(queue)
 
-    def _check_consumers(self, queue: MemoryQueue) -> None:
+    def _auto_delete_if_abandoned(self, queue: MemoryQueue) -> None:
         if queue.is_gone:
             return
         if queue.local_consumer_count() or self._directory.consumers(queue.key):
@@ -342,16 +344,16 @@ class Queues:
     def on_remote_change(self, key: str) -> None:
         """Handle a change that another node has announced for a queue."""
         if (queue := self.in_memory.get(key)) is not None:
-            self._check_consumers(queue)
-        self._end_if_replaced(key)
+            self._auto_delete_if_abandoned(queue)
+        self._end_leased_queue_if_stale(key)
 
-    def _end_if_replaced(self, key: str) -> None:
-        if (queue := self._leased.get(key)) is not None and not queue.is_gone:
+    def _end_leased_queue_if_stale(self, key: str) -> None:
+        if (queue := self._leased_queues.get(key)) is not None and not queue.is_gone:
             source = self.target(key)
             if source is None or isinstance(source, MemoryQueue) or source.identity != queue.source.identity:
                 queue.end()
 
-    def resolve_conflicts(self) -> None:
+    def resolve_name_conflicts(self) -> None:
         """Delete each transient queue for which another node has a newer queue of the same name."""
         for queue in list(self.in_memory.values()):
             home = self._directory.home(queue.key)
@@ -360,16 +362,16 @@ class Queues:
                 and queue.claimed.is_set()
                 and (home.born, home.node) > (queue.born, self._directory.me)
             ):
-                self._yield_name(queue, f"a newer queue on node {home.node}")
+                self._delete_on_name_conflict(queue, f"a newer queue on node {home.node}")
 
-    def _yield_name(self, queue: MemoryQueue, to: str) -> None:
+    def _delete_on_name_conflict(self, queue: MemoryQueue, to: str) -> None:
         _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
         self.delete_now(queue)
 
     async def _apply_policies(self) -> None:
         """Apply changed policies to the transient queues that this node has or consumes, a few at a time."""
-        size = batch_size(self._context.cluster.image.ranked_policies)
-        for done, queue in enumerate([*self.in_memory.values(), *self._leased.values()], 1):
+        size = names_per_batch(self._context.cluster.image.ranked_policies)
+        for done, queue in enumerate([*self.in_memory.values(), *self._leased_queues.values()], 1):
             if not (queue.is_gone or queue.declared.is_durable):
                 declared = self._with_policy(queue.key, queue.declared)
                 if not isinstance(queue, MemoryQueue):
@@ -397,21 +399,21 @@ class Queues:
         for key, topic in list(self._topics.items()):
             if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
                 del self._topics[key]
-                self._end_if_replaced(key)
+                self._end_leased_queue_if_stale(key)
             elif record.settings.amqp_settings != topic.label:  # the queue was deleted or declared, and its topic stays
                 del self._topics[key]
-                if (leased := self._leased.get(key)) is not None and not leased.is_gone:
+                if (leased := self._leased_queues.get(key)) is not None and not leased.is_gone:
                     leased.end()
             elif record.policy is not topic.policy:
                 topic.apply_policy(record)
                 self._directory.routes_version += 1
-                if (leased := self._leased.get(key)) is not None:
+                if (leased := self._leased_queues.get(key)) is not None:
                     leased.declared = topic.declared
         for key in [key for key in self.in_memory if key in image.topics]:
-            self._yield_name(self.in_memory[key], "a topic")
-        self._unbind_from_deleted(before, image)
+            self._delete_on_name_conflict(self.in_memory[key], "a topic")
+        self._unbind_from_deleted_exchanges(before, image)
 
-    def _unbind_from_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
+    def _unbind_from_deleted_exchanges(self, before: MetadataImage, image: MetadataImage) -> None:
         """Remove the bindings to exchanges that were deleted, even if their names are in use again."""
         gone = {
             name
@@ -421,7 +423,7 @@ class Queues:
         }
         for queue in self.in_memory.values() if gone else ():
             for text, incarnation in list(queue.bindings.items()):
-                name = exchange_in(text)
+                name = exchange_of_binding(text)
                 # A binding without an incarnation arrived from another node before its exchange did.
                 is_replaced = incarnation not in (None, incarnations.exchange_incarnation(image, name))
                 if name in gone and (is_replaced or name not in image.exchanges):

@@ -7,18 +7,24 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.virtual_hosts import VirtualHost, sibling_name
+from raftmq.common.virtual_hosts import VirtualHost, name_in_same_vhost
 from raftmq.core.exchanges import consistent_hash
-from raftmq.core.exchanges.router import Router, Step
+from raftmq.core.exchanges.router import RouteHop, Router
 from raftmq.core.metadata.cross_protocol_queues import AMQP, was_deleted
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
 from raftmq.errors import QueueFull
-from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, encode_for_matching, exchange_of, printable
+from raftmq.protocols.amqp.declarations import (
+    BUILT_IN,
+    DELAYED,
+    encode_for_matching,
+    exchange_declaration_of,
+    printable_header_name,
+)
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
-from raftmq.protocols.amqp.queues.queue_interface import Receipt, Target
+from raftmq.protocols.amqp.queues.queue_interface import PublishTarget, Receipt
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, split_destination
+from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory, split_destination
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.protocols.amqp.wire.errors import not_found
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -33,7 +39,7 @@ FRESH_S = 1.0
 class Route:
     """The result of routing a message: its destination queues, or the reason why it is rejected."""
 
-    targets: tuple[Target, ...]
+    targets: tuple[PublishTarget, ...]
     is_internal: bool = False
     """Whether the exchange is internal, so that clients may not publish to it."""
     may_delay: bool = False
@@ -57,10 +63,10 @@ class Route:
             return 0
 
 
-class DeadLettersOverflow:
+class OverflowDeadLetterTarget:
     """Wraps a queue with the overflow policy ``reject-publish-dlx``, and dead-letters the messages that it rejects."""
 
-    def __init__(self, key: str, target: Target, route_dead_letter: DeadLetterHandler) -> None:
+    def __init__(self, key: str, target: PublishTarget, route_dead_letter: DeadLetterHandler) -> None:
         self._key = key
         self.declared = target.declared
         self._target = target
@@ -90,20 +96,22 @@ class _Router(Router):
     Only the label records the latter.
     """
 
-    def __init__(self, exchanges: Mapping[str, ExchangeRecord], before: Router | None, directory: Directory) -> None:
+    def __init__(
+        self, exchanges: Mapping[str, ExchangeRecord], before: Router | None, directory: TransientQueueDirectory
+    ) -> None:
         super().__init__(exchanges, before)
         self._directory = directory
 
-    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
+    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> RouteHop:
         exchange = self.exchanges[name]
         in_memory = [binding for key in keys for binding in self._directory.matching_bindings(exchange, key, headers)]
         if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             if in_memory and exchange.kind is ExchangeKind.CONSISTENT_HASH:  # the best of both kinds of queues wins
-                fitting = tuple(consistent_hash.choose(exchange, fitting, keys[0], headers))
-            return Step(name, fitting)
-        declared = exchange_of(exchange).arguments.get("alternate-exchange", "")
-        alternate = exchange.effective_alternate or sibling_name(name, declared)
-        return Step(name, (), alternate if alternate in self.exchanges else "")
+                fitting = tuple(consistent_hash.choose_binding(exchange, fitting, keys[0], headers))
+            return RouteHop(name, fitting)
+        declared = exchange_declaration_of(exchange).arguments.get("alternate-exchange", "")
+        alternate = exchange.effective_alternate or name_in_same_vhost(name, declared)
+        return RouteHop(name, (), alternate if alternate in self.exchanges else "")
 
 
 def _uses_headers(exchange: ExchangeRecord) -> bool:
@@ -114,15 +122,15 @@ def _uses_headers(exchange: ExchangeRecord) -> bool:
 class Routes:
     """Computes which queues receive a message, and caches that until the metadata or the transient queues change."""
 
-    def __init__(self, context: AmqpContext, directory: Directory, queues: Queues) -> None:
+    def __init__(self, context: AmqpContext, directory: TransientQueueDirectory, queues: Queues) -> None:
         self._context = context
         self._directory = directory
         self._queues = queues
         self._router = _Router({}, None, directory)
         self._route_cache: dict[tuple[str, bytes], Route] = {}
         """The cached routes, keyed by the prefix of the virtual host and by the exchange and routing key."""
-        self._known_by: tuple[int, int] | None = None
-        self._fresh_until_s = 0.0
+        self._cache_versions: tuple[int, int] | None = None
+        self._metadata_fresh_until_s = 0.0
 
     def router(self) -> Router:
         """Return the router for the current exchanges. Its results name a transient queue as "NODE:QUEUE"."""
@@ -138,12 +146,12 @@ class Routes:
         `keys` are additional routing keys.
         """
         known_by = (self._context.cluster.image.version, self._directory.routes_version)
-        if known_by != self._known_by or len(self._route_cache) >= REMEMBERED_MAX:
+        if known_by != self._cache_versions or len(self._route_cache) >= REMEMBERED_MAX:
             self._route_cache = {}
-            self._known_by = known_by
+            self._cache_versions = known_by
         route = None if keys else self._route_cache.get((vhost.prefix, envelope.route))
-        route = route or self._route(vhost, envelope, keys)
-        if route is not None and (route.targets or asyncio.get_running_loop().time() < self._fresh_until_s):
+        route = route or self._compute_route(vhost, envelope, keys)
+        if route is not None and (route.targets or asyncio.get_running_loop().time() < self._metadata_fresh_until_s):
             return route
         return None
 
@@ -159,27 +167,29 @@ class Routes:
             if (route := self.route_locally(vhost, envelope, keys)) is not None:
                 return route
             await asyncio.sleep(PAUSE_S)
-        self._fresh_until_s = asyncio.get_running_loop().time() + FRESH_S
+        self._metadata_fresh_until_s = asyncio.get_running_loop().time() + FRESH_S
         if (route := self.route_locally(vhost, envelope, keys)) is None:
             raise not_found("exchange", envelope.exchange, vhost)
         return route
 
     def refresh_route(self, route: Route) -> Route:
         """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
-        return replace(self._to(route.keys, may_delay=route.may_delay), further_keys=route.further_keys)
+        return replace(
+            self._build_route_to_queues(route.keys, may_delay=route.may_delay), further_keys=route.further_keys
+        )
 
-    def without_deleted(self, route: Route) -> Route:
-        return self._to([key for key in route.keys if key not in route.deleted_keys])
+    def without_deleted_queues(self, route: Route) -> Route:
+        return self._build_route_to_queues([key for key in route.keys if key not in route.deleted_keys])
 
-    def _route(self, vhost: VirtualHost, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
+    def _compute_route(self, vhost: VirtualHost, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
         name = vhost.broker_name(envelope.exchange)
         keys = (envelope.key, *further_keys)
         exchanges = self._context.cluster.image.exchanges
         if not name:
-            route = self._to([vhost.broker_name(key) for key in keys])
+            route = self._build_route_to_queues([vhost.broker_name(key) for key in keys])
             by_headers = False
         elif name in exchanges:
-            route, by_headers = self._route_through(exchanges, name, keys, envelope)
+            route, by_headers = self._route_through_exchange(exchanges, name, keys, envelope)
         elif envelope.exchange in BUILT_IN:  # it is created with its first binding
             route = Route(())
             by_headers = False
@@ -189,13 +199,15 @@ class Routes:
             self._route_cache[vhost.prefix, envelope.route] = route
         return replace(route, further_keys=tuple(further_keys)) if further_keys and route.may_delay else route
 
-    def _route_through(
+    def _route_through_exchange(
         self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
     ) -> tuple[Route, bool]:
         """Route a message through the exchange `name`. Return its destination queues, and whether its headers or
         properties took part in choosing them.
         """
-        headers = [(printable(header), encode_for_matching(value)) for header, value in envelope.headers.items()]
+        headers = [
+            (printable_header_name(header), encode_for_matching(value)) for header, value in envelope.headers.items()
+        ]
         hashable = consistent_hash.PROPERTIES.items()
         headers += [
             (names[0], envelope.properties[property_name])
@@ -205,12 +217,16 @@ class Routes:
         route = self.router().route(name, keys[0], headers, keys[1:])
         reached = [topic if (place := split_destination(topic)) is None else place[1] for topic in route.topics]
         by_headers = any(_uses_headers(exchanges[step.exchange]) for step in route.steps)
-        declared = exchange_of(exchanges[name])
+        declared = exchange_declaration_of(exchanges[name])
         if route.rejection:
             return Route((), rejection=route.rejection), by_headers
-        return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
+        return self._build_route_to_queues(
+            reached, is_internal=declared.internal, may_delay=declared.type == DELAYED
+        ), by_headers
 
-    def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
+    def _build_route_to_queues(
+        self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False
+    ) -> Route:
         queues = {key: queue for key in keys if (queue := self._queues.target(key)) is not None}
         targets = tuple(self.with_overflow_policy(key, queue) for key, queue in queues.items())
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
@@ -218,10 +234,10 @@ class Routes:
         deleted = tuple(key for key in queues if key in topics and was_deleted(topics[key], AMQP))
         return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues), deleted_keys=deleted)
 
-    def with_overflow_policy(self, key: str, queue: Target) -> Target:
+    def with_overflow_policy(self, key: str, queue: PublishTarget) -> PublishTarget:
         """Return `queue`, wrapped to dead-letter the messages that it rejects if its overflow policy is
         ``reject-publish-dlx``.
         """
         if queue.declared.dead_letters_overflow:
-            return DeadLettersOverflow(key, queue, self._queues.route_dead_letter)
+            return OverflowDeadLetterTarget(key, queue, self._queues.route_dead_letter)
         return queue

@@ -22,11 +22,11 @@ class AmqpFrontEnd(FrontEnd):
     def __init__(self, context: AmqpContext, connections_max: int) -> None:
         spare = min(REJECTED_MAX, connections_max // 8)
         self.connections: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", connections_max - spare)
-        self._rejected: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", spare)
+        self._rejected_connections: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", spare)
         self.node = AmqpNode(context, on_access_change=self._reauthorize)
 
     def accept(self) -> asyncio.BaseProtocol:
-        return AmqpConnection(self.node, self.connections, self._rejected)
+        return AmqpConnection(self.node, self.connections, self._rejected_connections)
 
     def _reauthorize(self) -> None:
         for connection in self.connections:

@@ -17,7 +17,7 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.protocols.amqp.permissions import Permission
-from raftmq.protocols.amqp.queue_registry import is_generated
+from raftmq.protocols.amqp.queue_registry import is_generated_name
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code
@@ -47,7 +47,7 @@ class AmqpSession(ClientContext):
         super().__init__(context.calls, context.call_counts, host, caller)
         self._context = context
         self._accepts_passwords = accepts_passwords
-        self._certified = caller
+        self._certificate_caller = caller
         self._password_version: int | None = None
         self.login = ""
         """The user name that the client gave, or the one in its certificate."""
@@ -58,8 +58,8 @@ class AmqpSession(ClientContext):
     # -- authentication ----------------------------------------------------------------------------------------------
 
     @property
-    def mechanisms(self) -> Sequence[str]:
-        return (PLAIN, AMQPLAIN, EXTERNAL) if self._certified.name else (PLAIN, AMQPLAIN)
+    def sasl_mechanisms(self) -> Sequence[str]:
+        return (PLAIN, AMQPLAIN, EXTERNAL) if self._certificate_caller.name else (PLAIN, AMQPLAIN)
 
     async def authenticate(self, mechanism: str, response: bytes) -> None:
         """Authenticate the client, or raise RaftmqError or AmqpError.
@@ -67,17 +67,17 @@ class AmqpSession(ClientContext):
         Without ACLs, an admitted connection may give any name and password, because all clients send one ("guest" by
         default).
         """
-        if mechanism not in self.mechanisms:
-            raise Unauthenticated(f"the SASL mechanism must be one of {', '.join(self.mechanisms)}")
-        self.login = self._certified.name
+        if mechanism not in self.sasl_mechanisms:
+            raise Unauthenticated(f"the SASL mechanism must be one of {', '.join(self.sasl_mechanisms)}")
+        self.login = self._certificate_caller.name
         if mechanism != EXTERNAL:
-            name, password = _credentials(mechanism, response)
+            name, password = _parse_sasl_credentials(mechanism, response)
             self.login = name.decode(errors="replace")
-            await self.use_password(password)
+            await self.verify_password(password)
         if not self.is_admitted:
             raise Unauthenticated("authentication is required: use a password or a client certificate")
 
-    async def use_password(self, password: bytes) -> None:
+    async def verify_password(self, password: bytes) -> None:
         """Check the user's password, and raise RaftmqError if it is wrong."""
         cluster = self._context.cluster
         if self.calls.authorizer is None and not (self._accepts_passwords and cluster.image.users.version(self.login)):
@@ -92,7 +92,7 @@ class AmqpSession(ClientContext):
         self._password_version = version
 
     @property
-    def has_ended(self) -> bool:
+    def has_stale_credentials(self) -> bool:
         """Whether the user was deleted or has a new password. AMQP cannot ask the client to authenticate again."""
         version = self._password_version
         return version is not None and self._context.cluster.image.users.version(self.login) != version
@@ -120,21 +120,21 @@ class AmqpSession(ClientContext):
             virtual_hosts.find(image, self.vhost.name) is not None
             and incarnations.virtual_host_incarnation(image, self.vhost.prefix) == self._vhost_incarnation
         )
-        return exists and (authorizer is None or authorizer.permissions.may_use(self.caller, self.vhost))
+        return exists and (authorizer is None or authorizer.permissions.may_use_vhost(self.caller, self.vhost))
 
-    def is_secret_name(self, queue: str) -> bool:
+    def is_unguessable_queue_name(self, queue: str) -> bool:
         """Return whether `queue` is exempt from ACL checks because it is a transient queue with a random,
         server-generated name.
 
         That holds for the unguessable names that the server generates for transient queues. It does not hold for
         durable queues, which are topics: every user who may describe topics can list their names.
         """
-        return is_generated(queue) and queue not in self._context.cluster.image.topics
+        return is_generated_name(queue) and queue not in self._context.cluster.image.topics
 
-    def require(self, *required: Permission) -> None:
+    def require_permissions(self, *required: Permission) -> None:
         """Check that the client has these permissions, and raise the broker's RaftmqError if one is denied."""
         for permission in required:
-            if not self.is_secret_name(permission.queue):
+            if not self.is_unguessable_queue_name(permission.queue):
                 self.authorize(permission.method, permission.request)
 
     def require_any_permission(self) -> None:
@@ -144,29 +144,29 @@ class AmqpSession(ClientContext):
         """
         authorizer = self.calls.authorizer
         if authorizer is not None and not any(
-            authorizer.permissions.may_with_any(self.caller, *use, self.vhost) for use in _USES
+            authorizer.permissions.is_allowed_on_any(self.caller, *use, self.vhost) for use in _USES
         ):
             raise PermissionDenied(f"{self.caller} has no read or write permission on any resource")
 
     def may_see(self, resource: Resource, name: str) -> bool:
-        return self.is_secret_name(name) or super().may_see(resource, name)
+        return self.is_unguessable_queue_name(name) or super().may_see(resource, name)
 
-    def require_counted(self, permission: Permission, *more: Permission) -> None:
+    def require_and_count_denial(self, permission: Permission, *more: Permission) -> None:
         """Check permissions like `require`, and count a denial as a failed call of the first permission's method."""
         try:
-            self.require(permission, *more)
+            self.require_permissions(permission, *more)
         except RaftmqError as error:
             self.counts.add(permission.method.path, error.reason)
             raise
 
-    async def require_audited(self, permission: Permission, *more: Permission) -> None:
+    async def require_and_audit_denial(self, permission: Permission, *more: Permission) -> None:
         """Raise RaftmqError unless the client has all of these permissions.
 
         A denial is counted as a failed call of the first permission's method, and is written to the audit log if that
         method is administrative.
         """
         try:
-            self.require_counted(permission, *more)
+            self.require_and_count_denial(permission, *more)
         except RaftmqError as error:
             await self.with_audit(permission.method, permission.request, _raise(error))
 
@@ -193,7 +193,7 @@ async def _raise(error: RaftmqError) -> None:
     raise error
 
 
-def _credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
+def _parse_sasl_credentials(mechanism: str, response: bytes) -> tuple[bytes, bytes]:
     if mechanism == PLAIN:
         return parse_plain(response)
     given = field_tables.decode_bare_table(response)

@@ -21,7 +21,7 @@ from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, current_flow
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.log_limiter import LogLimiter
-from raftmq.protocols.privileged_calls import Grant
+from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 _log = structlog.get_logger(__name__)
 
@@ -60,7 +60,7 @@ class AmqpContext:
         self.forward = forward
         self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)
-        self._first_waiter = asyncio.Lock()
+        self._memory_wait_lock = asyncio.Lock()
         self.bytes_in_memory = 0
         """The size of the messages in this node's transient queues."""
         self.stall_reason = ""
@@ -70,7 +70,7 @@ class AmqpContext:
         )
         self.log_limiter = LogLimiter()
 
-    def with_node_permissions(self, grant: Grant) -> ClientContext:
+    def with_node_permissions(self, grant: PrivilegedMethods) -> ClientContext:
         """Return a context that calls the broker with the node's permissions, for work that belongs to no single
         client."""
         return ClientContext(self.calls, self.call_counts, leaders=self.leaders).with_node_permissions(grant)
@@ -98,7 +98,7 @@ class AmqpContext:
 
     # -- memory ------------------------------------------------------------------------------------------------------
 
-    def transaction_limit(self, size: int) -> int:
+    def exceeded_transaction_limit(self, size: int) -> int:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
         budget = self.calls.budget
         most = self.limits.produce_memory_bytes
@@ -106,16 +106,16 @@ class AmqpContext:
         return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 
     @property
-    def is_memory_full(self) -> bool:
+    def is_transient_memory_full(self) -> bool:
         """Whether this node's transient queues have reached their memory limit."""
         return self.bytes_in_memory >= self.limits.temporary_queue_bytes or (
             self.bytes_in_memory > 0 and self.calls.budget.limit > 0 and self.calls.budget.is_tight
         )
 
-    async def until_queues_have_room(self) -> None:
+    async def wait_for_queue_memory(self) -> None:
         """Wait while the transient queues are full. Callers go on in order, and only the first of them checks."""
-        async with self._first_waiter:
-            while self.is_memory_full:  # noqa: ASYNC110  it also depends on the size of the process
+        async with self._memory_wait_lock:
+            while self.is_transient_memory_full:  # noqa: ASYNC110  it also depends on the size of the process
                 await asyncio.sleep(PAUSE_S)
 
 

@@ -30,7 +30,7 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from raftmq.node.broker.exchanges import wire_binding
+from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import declarations, permissions
@@ -39,8 +39,8 @@ from raftmq.protocols.amqp.declarations import (
     DEFAULT_EXCHANGE,
     GROUP,
     Declaration,
-    exchange_of,
-    from_label,
+    exchange_declaration_of,
+    parse_stored_declaration,
 )
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.permissions import Permission
@@ -49,11 +49,11 @@ from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import Queue
 from raftmq.protocols.amqp.session import AmqpSession
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, binding_text
+from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory, serialize_binding
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
-from raftmq.protocols.amqp.wire.errors import AmqpError, Code, not_found, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, describe_resource, not_found, precondition_failed
 from raftmq.protocols.amqp.wire.field_tables import Table
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
@@ -71,8 +71,10 @@ _RESERVED = "amq."
 class Topology:
     """Implements the queue and exchange methods. They can raise AmqpError or RaftmqError."""
 
-    def __init__(self, context: AmqpContext, directory: Directory, gossip: DirectoryGossip, queues: Queues) -> None:
-        self._implicit = context.with_node_permissions(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
+    def __init__(
+        self, context: AmqpContext, directory: TransientQueueDirectory, gossip: DirectoryGossip, queues: Queues
+    ) -> None:
+        self._implicit_exchange_broker = context.with_node_permissions(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
         self._cluster = context.cluster
         self._directory = directory
         self._gossip = gossip
@@ -97,37 +99,37 @@ class Topology:
         """
         queue = self._queues.in_memory.get(session.vhost.broker_name(name))
         if permission is not None and (queue is None or queue.owner is not session):
-            session.require(permission)
-        if (existing_queue := await self._queues.find(session.vhost.broker_name(name))) is None or self._deleted_topic(
-            existing_queue.key
-        ):
+            session.require_permissions(permission)
+        if (
+            existing_queue := await self._queues.find(session.vhost.broker_name(name))
+        ) is None or self._topic_of_deleted_queue(existing_queue.key):
             raise not_found("queue", name, session.vhost)
         if permission is not None and existing_queue.owner is not session:
-            session.require(permission)  # the name may have turned out to be that of a topic
-        _require_unlocked(existing_queue, session)
+            session.require_permissions(permission)  # the name may have turned out to be that of a topic
+        _check_queue_exclusivity(existing_queue, session)
         if only_stream and not existing_queue.declared.is_stream:
-            described = resource_name("queue", name, session.vhost)
+            described = describe_resource("queue", name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-stream-offset' for {described}: it was not declared as a stream")
         if permission is not None and permission.method is rpc_methods.RECEIVE:
-            await self._join(session, existing_queue.key)
+            await self._make_topic_consumable(session, existing_queue.key)
         return existing_queue
 
-    def _deleted_topic(self, key: str) -> TopicRecord | None:
+    def _topic_of_deleted_queue(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it still exists although the AMQP queue that it stored was deleted, and otherwise
         None.
         """
         topic = self._cluster.image.topics.get(key)
         return topic if topic is not None and cross_protocol_queues.was_deleted(topic, GROUP) else None
 
-    def _topic_without_group(self, key: str) -> TopicRecord | None:
+    def _topic_without_queue_group(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it lacks the queue group that its AMQP consumers need. A stream needs none."""
         topic = None if self._cluster.queue_groups.find_group(key, GROUP) else self._cluster.image.topics.get(key)
         return None if topic is None or streams.is_stream(topic.settings) else topic
 
     def _undeclared_topic(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if AMQP clients have neither declared nor consumed it, or have deleted their queue."""
-        topic = self._topic_without_group(key)
-        return topic if topic is not None and from_label(topic.settings.amqp_settings) is None else None
+        topic = self._topic_without_queue_group(key)
+        return topic if topic is not None and parse_stored_declaration(topic.settings.amqp_settings) is None else None
 
     async def declare_queue(self, session: AmqpSession, wanted: Declaration) -> Queue:
         is_named = bool(wanted.name)
@@ -137,19 +139,21 @@ class Topology:
         while True:
             queue = await self._queues.find(key, is_expected=False) if session.may_see(Resource.TOPIC, key) else None
             if queue is not None and wanted.is_stream and (topic := self._undeclared_topic(key)) is not None:
-                await self._adopt(session, topic, wanted)
+                await self._adopt_topic_as_stream(session, topic, wanted)
                 continue
-            if queue is not None and (topic := self._deleted_topic(key)) is not None:
-                await self._redeclare(session, topic, await self._with_default_queue_type(session.vhost, wanted))
+            if queue is not None and (topic := self._topic_of_deleted_queue(key)) is not None:
+                await self._recreate_deleted_queue(
+                    session, topic, await self._with_default_queue_type(session.vhost, wanted)
+                )
                 continue
             if queue is not None:
-                _require_unlocked(queue, session, wanted)
-                declarations.expect_same(queue.declared, wanted, session.vhost)
-                await self._create_group_early(session, key)
+                _check_queue_exclusivity(queue, session, wanted)
+                declarations.require_equivalent(queue.declared, wanted, session.vhost)
+                await self._create_queue_group_early(session, key)
                 return queue
             if is_named and wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"queue name '{wanted.name}' contains reserved prefix 'amq.*'")
-            await session.require_audited(*_declare_permissions(key, wanted))
+            await session.require_and_audit_denial(*_permissions_to_declare(key, wanted))
             if not is_named:
                 session.require_any_permission()
             if wanted.is_durable:
@@ -164,65 +168,67 @@ class Topology:
         """Apply the default queue type, which may just have been set through another node."""
         if "x-queue-type" not in wanted.arguments:
             await self._cluster.catch_up(CATCH_UP_MS)
-        return declarations.with_default_type(wanted, virtual_hosts.default_queue_type(self._cluster.image, vhost))
+        return declarations.with_default_queue_type(
+            wanted, virtual_hosts.default_queue_type(self._cluster.image, vhost)
+        )
 
     async def _create_topic(self, session: AmqpSession, key: str, wanted: Declaration) -> None:
-        request = queue_creation(key, wanted, self._cluster.image.cluster_version)
+        request = create_topic_request(key, wanted, self._cluster.image.cluster_version)
         with suppress(AlreadyExists):  # then it is compared with what was declared
             await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(
                 rpc_methods.CREATE_TOPIC, request
             )
         await self._wait_for_propagation()
 
-    async def _create_group_early(self, session: AmqpSession, key: str) -> None:
+    async def _create_queue_group_early(self, session: AmqpSession, key: str) -> None:
         """Create a topic's AMQP work queue (queue group "amqp") now, instead of when the first AMQP consumer arrives.
         This is needed if the topic could otherwise delete messages once consumers of other protocols have acknowledged
         them.
 
         A user who may not consume the queue has no use for a group, and must not make the log grow with one.
         """
-        topic = self._topic_without_group(key)
-        if topic is not None and cross_protocol_queues.needs_group_at_once(self._cluster.image, topic):
+        topic = self._topic_without_queue_group(key)
+        if topic is not None and cross_protocol_queues.needs_eager_queue_group(self._cluster.image, topic):
             permission = permissions.to_read(key)
             if session.may(permission.method, permission.request):
-                await self._join(session, key)
+                await self._make_topic_consumable(session, key)
 
-    async def _join(self, session: AmqpSession, key: str) -> None:
+    async def _make_topic_consumable(self, session: AmqpSession, key: str) -> None:
         """Make an existing topic consumable as an AMQP queue, by creating its work queue (queue group) "amqp"."""
-        if self._topic_without_group(key) is None:
+        if self._topic_without_queue_group(key) is None:
             return
         await self._cluster.catch_up(CATCH_UP_MS)
-        if (topic := self._topic_without_group(key)) is not None and not self._deleted_topic(key):
-            await self._set_group(session, topic, effective_declaration(topic).original)
+        if (topic := self._topic_without_queue_group(key)) is not None and not self._topic_of_deleted_queue(key):
+            await self._set_queue_group(session, topic, effective_declaration(topic).original)
             await self._wait_for_propagation()
 
-    async def _set_group(self, session: AmqpSession, topic: TopicRecord, declared: Declaration) -> None:
+    async def _set_queue_group(self, session: AmqpSession, topic: TopicRecord, declared: Declaration) -> None:
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
-        wanted = declarations.group_settings(declared, session.vhost) if is_own else QueueSettings()
+        wanted = declarations.to_queue_group_settings(declared, session.vhost) if is_own else QueueSettings()
         image = self._cluster.image
-        settings = cross_protocol_queues.joining_settings(
+        settings = cross_protocol_queues.settings_for_existing_topic(
             image, topic, GROUP, supported_settings(wanted, image.cluster_version)
         )
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
         await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
 
-    async def _redeclare(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
+    async def _recreate_deleted_queue(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
         """Recreate a deleted AMQP queue whose underlying topic still exists.
 
         The tombstone is removed last. Until then the queue does not exist for clients, so no publish is confirmed
         before each partition knows where the new group starts, and an interrupted declaration is simply repeated.
         """
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
-        declarations.expect_same(
+        declarations.require_equivalent(
             Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted, session.vhost
         )
-        await session.require_audited(*_declare_permissions(topic.name, wanted))
+        await session.require_and_audit_denial(*_permissions_to_declare(topic.name, wanted))
         is_claimed = cross_protocol_queues.is_claimed_by_others(self._cluster.image, topic, GROUP)
         if "x-expires" in wanted.arguments and is_claimed:
-            queue = resource_name("queue", wanted.name, session.vhost)
+            queue = describe_resource("queue", wanted.name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
         elevated = session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
-        await self._set_group(session, topic, wanted)
+        await self._set_queue_group(session, topic, wanted)
         await self._wait_for_propagation()
         await elevated.change(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
         request = admin_pb2.AlterTopicRequest(
@@ -234,19 +240,21 @@ class Topology:
             await elevated.change(rpc_methods.ALTER_TOPIC, request)
         await self._wait_for_propagation()
 
-    async def _adopt(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
+    async def _adopt_topic_as_stream(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
         """Make an existing topic a stream.
 
         If the topic was created for a deleted AMQP queue or stream, the new one starts empty and sets the retention.
         Any other topic only gets a label, so the arguments must agree with its retention.
         """
-        await session.require_audited(*_declare_permissions(topic.name, wanted))
-        rejection = f"cannot declare {resource_name('stream', wanted.name, session.vhost)}: a topic has this name, and"
-        if cross_protocol_queues.needs_group_at_once(self._cluster.image, topic):
+        await session.require_and_audit_denial(*_permissions_to_declare(topic.name, wanted))
+        rejection = (
+            f"cannot declare {describe_resource('stream', wanted.name, session.vhost)}: a topic has this name, and"
+        )
+        if cross_protocol_queues.needs_eager_queue_group(self._cluster.image, topic):
             raise precondition_failed(f"{rejection} its records are removed when they are acknowledged")
         elevated = session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
         request = admin_pb2.AlterTopicRequest(name=topic.name, expected_version=topic.version)
-        if cross_protocol_queues.was_left_by_amqp(topic):
+        if cross_protocol_queues.is_amqp_leftover_topic(topic):
             listing = broker_pb2.ListOffsetsRequest(topic=topic.name, topic_id=topic.topic_id, partitions=[0])
             (offsets,) = (await elevated.change(rpc_methods.LIST_OFFSETS, listing)).partitions
             request.amqp_settings = replace(wanted, first_offset=offsets.high_watermark).label
@@ -265,12 +273,12 @@ class Topology:
         if queue.key not in self._cluster.image.topics or queue.declared.is_stream:
             return await queue.purge()
         permission = permissions.to_purge(queue.key)
-        await session.require_audited(permission)
-        topic = self._topic_without_group(queue.key)
+        await session.require_and_audit_denial(permission)
+        topic = self._topic_without_queue_group(queue.key)
         if topic is not None and cross_protocol_queues.is_claimed_by_others(self._cluster.image, topic, GROUP):
-            described = resource_name("queue", name, session.vhost)
+            described = describe_resource("queue", name, session.vhost)
             raise precondition_failed(f"cannot purge {described}: only clients of other protocols consume it")
-        await self._join(session, queue.key)
+        await self._make_topic_consumable(session, queue.key)
         return await session.with_audit(permission.method, permission.request, queue.purge())
 
     async def delete_queue(self, session: AmqpSession, name: str, *, if_unused: bool, if_empty: bool) -> int:
@@ -281,29 +289,29 @@ class Topology:
         key = session.vhost.broker_name(name)
         memory_queue = self._queues.in_memory.get(key)
         if memory_queue is None or memory_queue.owner is not session:
-            await session.require_audited(permissions.to_delete(key))
+            await session.require_and_audit_denial(permissions.to_delete(key))
         if (queue := await self._queues.find(key)) is None:
             return 0
-        if self._deleted_topic(key) and self._topic_without_group(key):
+        if self._topic_of_deleted_queue(key) and self._topic_without_queue_group(key):
             return 0
-        _require_unlocked(queue, session)
+        _check_queue_exclusivity(queue, session)
         left = 0
         with suppress(NotFound):
             left = await queue.count()
             if if_unused and self._queues.consumers(key):
-                raise precondition_failed(f"{resource_name('queue', name, session.vhost)} in use")
+                raise precondition_failed(f"{describe_resource('queue', name, session.vhost)} in use")
             if if_empty and left:
-                raise precondition_failed(f"{resource_name('queue', name, session.vhost)} not empty")
-            await self._delete(session, queue)
+                raise precondition_failed(f"{describe_resource('queue', name, session.vhost)} not empty")
+            await self._delete_existing_queue(session, queue)
         return left
 
-    async def _delete(self, session: AmqpSession, queue: Queue) -> None:
+    async def _delete_existing_queue(self, session: AmqpSession, queue: Queue) -> None:
         if isinstance(queue, MemoryQueue):
             await self._queues.delete(queue)
-        elif (remote := _remote(queue)) is not None:
+        elif (remote := _as_remote_queue(queue)) is not None:
             await remote.call(QueueOperation.DELETE)
         else:
-            sources = self._sources(topic=queue.key)
+            sources = self._source_exchanges(topic=queue.key)
             request = admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP)
             if (topic := self._cluster.image.topics.get(queue.key)) is not None:
                 request.topic_id = topic.topic_id  # this node may not know yet that the queue was replaced
@@ -314,22 +322,22 @@ class Topology:
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
-    async def _exchange(self, key: str) -> ExchangeRecord | None:
+    async def _find_exchange(self, key: str) -> ExchangeRecord | None:
         if key not in self._cluster.image.exchanges:
             await self._cluster.catch_up(CATCH_UP_MS)
         return self._cluster.image.exchanges.get(key)
 
     async def _require_exchange(self, vhost: VirtualHost, name: str) -> ExchangeRecord:
         """Return an existing exchange. RabbitMQ's built-in exchanges are created on first use."""
-        _require_named(name)
+        _reject_default_exchange(name)
         key = vhost.broker_name(name)
-        exchange = await self._exchange(key)
+        exchange = await self._find_exchange(key)
         if exchange is None and name in BUILT_IN:
-            await self._implicit.call(
-                rpc_methods.DECLARE_EXCHANGE, _request(key, Declaration(name, type=BUILT_IN[name]))
+            await self._implicit_exchange_broker.call(
+                rpc_methods.DECLARE_EXCHANGE, _declare_exchange_request(key, Declaration(name, type=BUILT_IN[name]))
             )
             await self._wait_for_propagation()
-            exchange = await self._exchange(key)
+            exchange = await self._find_exchange(key)
         if exchange is None:
             raise not_found("exchange", name, vhost)
         return exchange
@@ -342,18 +350,18 @@ class Topology:
             await self._require_exchange(session.vhost, name)
 
     async def declare_exchange(self, session: AmqpSession, wanted: Declaration) -> None:
-        _require_named(wanted.name)
+        _reject_default_exchange(wanted.name)
         key = session.vhost.broker_name(wanted.name)
         exchanges = self._cluster.image.exchanges
         if wanted.name in BUILT_IN:
-            declarations.expect_same(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted, session.vhost)
+            declarations.require_equivalent(Declaration(wanted.name, type=BUILT_IN[wanted.name]), wanted, session.vhost)
             return
         if key not in exchanges or not session.may_see(Resource.EXCHANGE, key):
             if wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{wanted.name}' contains reserved prefix 'amq.*'")
-            request = _request(key, wanted)
+            request = _declare_exchange_request(key, wanted)
             alternate = session.vhost.broker_name(wanted.arguments.get("alternate-exchange", ""))
-            await session.require_audited(
+            await session.require_and_audit_denial(
                 Permission(rpc_methods.DECLARE_EXCHANGE, request), permissions.to_publish(alternate)
             )
             request.alternate_exchange = alternate if alternate in exchanges and alternate != key else ""
@@ -361,25 +369,28 @@ class Topology:
                 await session.change(rpc_methods.DECLARE_EXCHANGE, request)
             await self._wait_for_propagation()
         present = await self._require_exchange(session.vhost, wanted.name)
-        existing = exchange_of(present)
-        if from_label(present.label) is None:  # it was created through another protocol, so only its type is compared
+        existing = exchange_declaration_of(present)
+        if (
+            parse_stored_declaration(present.label) is None
+        ):  # it was created through another protocol, so only its type is compared
             existing = replace(wanted, type=existing.type)
-        declarations.expect_same(existing, wanted, session.vhost)
+        declarations.require_equivalent(existing, wanted, session.vhost)
 
     async def delete_exchange(self, session: AmqpSession, name: str, *, if_unused: bool) -> None:
-        _require_named(name)
+        _reject_default_exchange(name)
         if name.startswith(_RESERVED):
             raise AmqpError(
-                Code.ACCESS_REFUSED, f"deletion of system {resource_name('exchange', name, session.vhost)} not allowed"
+                Code.ACCESS_REFUSED,
+                f"deletion of system {describe_resource('exchange', name, session.vhost)} not allowed",
             )
         request = exchanges_pb2.DeleteExchangeRequest(name=session.vhost.broker_name(name))
-        await session.require_audited(Permission(rpc_methods.DELETE_EXCHANGE, request))
-        if (exchange := await self._exchange(request.name)) is None:
+        await session.require_and_audit_denial(Permission(rpc_methods.DELETE_EXCHANGE, request))
+        if (exchange := await self._find_exchange(request.name)) is None:
             return
         if if_unused and self._has_bindings(exchange):
-            raise precondition_failed(f"{resource_name('exchange', name, session.vhost)} in use")
+            raise precondition_failed(f"{describe_resource('exchange', name, session.vhost)} in use")
         request.force = ("", exchange.name) in self._cluster.image.ways
-        sources = self._sources(exchange=exchange.name)
+        sources = self._source_exchanges(exchange=exchange.name)
         with suppress(UnknownExchange):
             await session.change(rpc_methods.DELETE_EXCHANGE, request)
         await self._wait_for_propagation()
@@ -388,7 +399,7 @@ class Topology:
     def _has_bindings(self, exchange: ExchangeRecord) -> bool:
         return bool(exchange.bindings) or self._directory.has_bindings(exchange.name)
 
-    def _sources(self, topic: str = "", exchange: str = "") -> list[str]:
+    def _source_exchanges(self, topic: str = "", exchange: str = "") -> list[str]:
         """Return the exchanges that have a binding to this topic or exchange."""
         return [
             source for source, binding in self._cluster.image.ways.get((topic, exchange), ()) if binding is not None
@@ -402,11 +413,15 @@ class Topology:
         waiting = list(exchanges)
         while waiting:
             exchange = self._cluster.image.exchanges.get(waiting.pop())
-            if exchange is not None and exchange_of(exchange).auto_delete and not self._has_bindings(exchange):
-                waiting += self._sources(exchange=exchange.name)
+            if (
+                exchange is not None
+                and exchange_declaration_of(exchange).auto_delete
+                and not self._has_bindings(exchange)
+            ):
+                waiting += self._source_exchanges(exchange=exchange.name)
                 try:
                     request = exchanges_pb2.DeleteExchangeRequest(name=exchange.name, force=True)
-                    await self._implicit.call(rpc_methods.DELETE_EXCHANGE, request)
+                    await self._implicit_exchange_broker.call(rpc_methods.DELETE_EXCHANGE, request)
                 except RaftmqError:
                     return
                 await self._wait_for_propagation()
@@ -418,9 +433,9 @@ class Topology:
 
         Unbinding succeeds even if the binding, the queue or the exchange does not exist.
         """
-        _require_named(request.source)
+        _reject_default_exchange(request.source)
         if not to_queue:
-            _require_named(request.name)
+            _reject_default_exchange(request.name)
         key = session.vhost.broker_name(request.name)
         method: AnyMethod = rpc_methods.BIND if is_bound else rpc_methods.UNBIND
         change = (exchanges_pb2.BindRequest if is_bound else exchanges_pb2.UnbindRequest)(
@@ -429,9 +444,9 @@ class Topology:
         memory_queue = self._queues.in_memory.get(key)
         if not to_queue:
             change.binding.exchange = key
-        elif not session.is_secret_name(key) and (memory_queue is None or memory_queue.owner is not session):
+        elif not session.is_unguessable_queue_name(key) and (memory_queue is None or memory_queue.owner is not session):
             change.binding.topic = key
-        await session.require_audited(Permission(method, change))
+        await session.require_and_audit_denial(Permission(method, change))
         try:
             queue = await self.queue(session, request.name, None) if to_queue else None
             source = await self._require_exchange(session.vhost, request.source)
@@ -443,20 +458,21 @@ class Topology:
             return
         binding = _build_binding(source, request.key, request.arguments, key, to_queue=to_queue)
         if isinstance(queue, MemoryQueue):
-            await self._queues.bind(queue, binding_text(source.name, binding), is_bound=is_bound)
-        elif queue is not None and (remote := _remote(queue)) is not None:
+            await self._queues.bind(queue, serialize_binding(source.name, binding), is_bound=is_bound)
+        elif queue is not None and (remote := _as_remote_queue(queue)) is not None:
             await remote.call(
-                QueueOperation.BIND if is_bound else QueueOperation.UNBIND, binding=binding_text(source.name, binding)
+                QueueOperation.BIND if is_bound else QueueOperation.UNBIND,
+                binding=serialize_binding(source.name, binding),
             )
         elif (binding in source.bindings) != is_bound:
-            change.binding.CopyFrom(wire_binding(binding))
+            change.binding.CopyFrom(binding_to_proto(binding))
             with suppress(UnknownBinding):
                 await session.change(method, change)
             await self._wait_for_propagation()
             await self.delete_unbound_exchanges(() if is_bound else [source.name])
 
 
-def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
+def create_topic_request(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
     """Build the CreateTopic request for a durable queue or a stream, which is stored as the topic `key`."""
     request = admin_pb2.CreateTopicRequest(
         name=key, partitions=1, max_batch_bytes=batch_bytes_max(cluster_version), amqp_settings=wanted.label
@@ -465,7 +481,7 @@ def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin
         TOPIC_SETTINGS.write(wanted.retention, request)
         return request
     settings = supported_settings(
-        declarations.group_settings(wanted, VirtualHost.from_broker_name(key)), cluster_version
+        declarations.to_queue_group_settings(wanted, VirtualHost.from_broker_name(key)), cluster_version
     )
     request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
     if life_ms := wanted.arguments.get("x-expires"):
@@ -475,21 +491,21 @@ def queue_creation(key: str, wanted: Declaration, cluster_version: int) -> admin
 
 def _build_binding(source: ExchangeRecord, key: str, arguments: Table, to: str, *, to_queue: bool) -> Binding:
     topic, exchange = (to, "") if to_queue else ("", to)
-    binding = declarations.binding_of(source.kind, key, arguments, topic=topic, exchange=exchange)
+    binding = declarations.build_binding(source.kind, key, arguments, topic=topic, exchange=exchange)
     check_binding(source, binding)
     return binding
 
 
-def _remote(queue: Queue) -> RemoteQueue | None:
+def _as_remote_queue(queue: Queue) -> RemoteQueue | None:
     return queue.source if isinstance(queue, LeasedQueue) and isinstance(queue.source, RemoteQueue) else None
 
 
-def _request(key: str, declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
+def _declare_exchange_request(key: str, declared: Declaration) -> exchanges_pb2.DeclareExchangeRequest:
     kind = exchanges_pb2.ExchangeKind.ValueType(declared.kind)
     return exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, label=declared.label, brief=True)
 
 
-def _declare_permissions(key: str, declared: Declaration) -> list[Permission]:
+def _permissions_to_declare(key: str, declared: Declaration) -> list[Permission]:
     """Return the permissions needed to declare a queue.
 
     A durable queue with ``x-expires`` also needs the permission `delete`, as it does over gRPC.
@@ -516,15 +532,16 @@ def _dead_letter_permissions(vhost: VirtualHost, declared: Declaration) -> list[
     return [permissions.to_publish(vhost.broker_name(exchange or DEFAULT_EXCHANGE))]
 
 
-def _require_named(exchange: str) -> None:
+def _reject_default_exchange(exchange: str) -> None:
     if not exchange:
         raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
 
 
-def _require_unlocked(queue: Queue, session: AmqpSession, wanted: Declaration | None = None) -> None:
+def _check_queue_exclusivity(queue: Queue, session: AmqpSession, wanted: Declaration | None = None) -> None:
     if queue.owner not in (None, session) or (wanted is not None and wanted.exclusive != queue.declared.exclusive):
         raise AmqpError(
             Code.RESOURCE_LOCKED,
-            f"cannot obtain exclusive access to locked {resource_name('queue', queue.declared.name, session.vhost)}: "
-            "it belongs to another connection, or was declared with a different exclusive flag",
+            f"cannot obtain exclusive access to locked "
+            f"{describe_resource('queue', queue.declared.name, session.vhost)}: it belongs to another connection, or "
+            f"was declared with a different exclusive flag",
         )

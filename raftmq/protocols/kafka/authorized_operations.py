@@ -52,5 +52,9 @@ def authorized_operations(session: KafkaSession, resource: Resource, name: str =
     if not requested:
         return NOT_REQUESTED
     authorizer = session.calls.authorizer
-    rights = ALL_OPERATIONS if authorizer is None else authorizer.permissions.rights(session.caller, resource, name)
+    rights = (
+        ALL_OPERATIONS
+        if authorizer is None
+        else authorizer.permissions.allowed_operations(session.caller, resource, name)
+    )
     return sum(1 << operation for operation, needed in _NEEDS[resource].items() if rights & needed == needed)

@@ -21,9 +21,9 @@ import structlog
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.net.interceptor import CallCounts, forget_frames
+from raftmq.node.net.interceptor import CallCounts, drop_tracebacks
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Flow, WorkClass, continue_as, must_pause, pause
+from raftmq.node.scheduling.scheduler import Flow, WorkClass, is_budget_exhausted, pause, switch_work_class
 from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler
 from raftmq.protocols.kafka.session import KafkaSession
@@ -84,7 +84,7 @@ class KafkaServer(FrontEnd):
         self.request_handler = RequestHandler(handlers, check)
         self.budget = budget
         self._calls = calls
-        self._counts = counts
+        self._call_counts = counts
         self._max_request_bytes = max_request_bytes
         self._log_limiter = LogLimiter()
 
@@ -101,7 +101,7 @@ class KafkaServer(FrontEnd):
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer.transport)
-        session = KafkaSession(self._calls, self._counts, peer.host, peer.caller)
+        session = KafkaSession(self._calls, self._call_counts, peer.host, peer.caller)
         session.accepts_passwords = peer.accepts_passwords
         client_address.set(peer.host)  # for the audit log; the tasks of this connection inherit it
         connection = _Connection(self, session, reader, writer)
@@ -141,12 +141,12 @@ class _Connection:
             "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
         )
         self._flow = session.flow = Flow(session.calls.scheduler, session.quota_principal, self.activity.label)
-        self._frames = FrameReader(reader, server.budget, self._flow, lambda: server.request_bytes_max(session))
+        self._frame_reader = FrameReader(reader, server.budget, self._flow, lambda: server.request_bytes_max(session))
         self._in_flight: set[asyncio.Task[Encoded | None]] = set()
-        self._takes_records = False
+        self._has_only_produce_in_flight = False
         """Whether all requests in flight are Produce requests."""
         self._responses: asyncio.Queue[asyncio.Task[Encoded | None] | None] = asyncio.Queue(IN_FLIGHT_MAX)
-        self._unsent = 0
+        self._unsent_response_count = 0
         """The number of responses that are queued, or that the sender has not finished with."""
 
     def abort(self) -> None:
@@ -159,7 +159,9 @@ class _Connection:
 
     async def run(self) -> None:
         """Serve the connection until the client disconnects, stays idle for too long or sends a malformed request."""
-        sending = asyncio.create_task(self._flow.task(self._send(), WorkClass.RELEASING), name="kafka-answers")
+        sending = asyncio.create_task(
+            self._flow.task(self._send_responses_in_order(), WorkClass.RELEASING), name="kafka-answers"
+        )
         reading = asyncio.create_task(self._flow.task(self._read(), WorkClass.RELEASING), name="kafka-requests")
         try:
             done, _ = await asyncio.wait({sending, reading}, return_when=asyncio.FIRST_COMPLETED)
@@ -168,17 +170,17 @@ class _Connection:
         finally:
             for task in (reading, sending, *self._in_flight):
                 task.cancel()
-            self._frames.close()
+            self._frame_reader.close()
             while not self._responses.empty():
                 if (response := self._responses.get_nowait()) is not None:
                     response.cancel()  # so that asyncio does not log the error of one that has failed
             for problem in await asyncio.gather(reading, sending, return_exceptions=True):
                 if isinstance(problem, Exception):
-                    self._report(problem)
-                    forget_frames(problem)
+                    self._log_failure(problem)
+                    drop_tracebacks(problem)
                     break
 
-    def _report(self, problem: Exception) -> None:
+    def _log_failure(self, problem: Exception) -> None:
         if isinstance(problem, OSError | EOFError | TimeoutError):
             return  # the client disconnected, or the network failed
         if isinstance(problem, Malformed | CloseConnection | RaftmqError):
@@ -187,28 +189,28 @@ class _Connection:
         _log.error("a kafka request failed with a bug", exc_info=problem)
 
     async def _read(self) -> None:
-        while (arrived := await self._frames.next()) is not None:
+        while (arrived := await self._frame_reader.next()) is not None:
             frame, memory = arrived
-            if not self._unsent and frame.startswith(_FETCH):
-                await self._fetch(frame, memory)
+            if not self._unsent_response_count and frame.startswith(_FETCH):
+                await self._handle_fetch_inline(frame, memory)
             else:
-                await self._start(frame, memory)
+                await self._start_request_task(frame, memory)
             del arrived, frame  # the next request may be a long time in coming
-            if self._frames.has_more and must_pause():
+            if self._frame_reader.has_buffered_bytes and is_budget_exhausted():
                 await pause()
         await self._responses.put(None)
 
-    async def _fetch(self, frame: bytes, memory: Reservation) -> None:
+    async def _handle_fetch_inline(self, frame: bytes, memory: Reservation) -> None:
         with memory:
-            await continue_as(WorkClass.NEW)
+            await switch_work_class(WorkClass.NEW)
             data = await self._server.request_handler.handle(frame, self._session)
         if data is not None:
             await self._write(data)
-        await continue_as(WorkClass.RELEASING)
+        await switch_work_class(WorkClass.RELEASING)
 
-    async def _start(self, frame: bytes, memory: Reservation) -> None:
+    async def _start_request_task(self, frame: bytes, memory: Reservation) -> None:
         try:
-            await self._wait_for_turn(has_records=frame.startswith(_PRODUCE))
+            await self._wait_for_earlier_requests(has_records=frame.startswith(_PRODUCE))
         except BaseException:
             memory.release()
             raise
@@ -217,7 +219,7 @@ class _Connection:
         response = asyncio.create_task(self._flow.task(handling, work_class), name="kafka-request")
         self._in_flight.add(response)
         response.add_done_callback(partial(self._on_response_done, memory))
-        self._unsent += 1
+        self._unsent_response_count += 1
         try:
             await self._responses.put(response)
         except BaseException:
@@ -228,12 +230,12 @@ class _Connection:
         self._in_flight.discard(response)
         memory.release()
 
-    async def _wait_for_turn(self, *, has_records: bool) -> None:
-        if self._in_flight and not (has_records and self._takes_records):
+    async def _wait_for_earlier_requests(self, *, has_records: bool) -> None:
+        if self._in_flight and not (has_records and self._has_only_produce_in_flight):
             await asyncio.wait(set(self._in_flight))
-        self._takes_records = has_records
+        self._has_only_produce_in_flight = has_records
 
-    async def _send(self) -> None:
+    async def _send_responses_in_order(self) -> None:
         """Write the responses in order, combining those that are ready together."""
         ready: list[bytes] = []
         while (response := await self._responses.get()) is not None:
@@ -252,7 +254,7 @@ class _Connection:
                 ready.append(data)
             if ready and (self._responses.empty() or len(ready[-1]) > TOGETHER_BYTES):
                 await self._flush(ready)
-            self._unsent -= 1
+            self._unsent_response_count -= 1
             del response, data  # the next response may be a long time in coming
         if ready:
             await self._flush(ready)

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftmq.errors import Unauthenticated
 from raftmq.node.scheduling.scheduler import OVERLOADED_S, collect_wait_s
-from raftmq.protocols.kafka.fetch.repeated_fetch import KEPT_BYTES, RepeatedFetch
+from raftmq.protocols.kafka.fetch.repeated_fetch import KEPT_BYTES, LastFetchCache
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import Api, ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed, skip_tags
@@ -66,7 +66,7 @@ class RequestHandler:
         check: Callable[[KafkaSession], Awaitable[None]],
     ) -> None:
         self._handlers = handlers
-        self._check = check
+        self._check_authentication = check
 
     async def handle(self, frame: bytes, session: KafkaSession) -> Encoded | None:
         """Return the length-prefixed response, or None if the request wants none.
@@ -74,7 +74,7 @@ class RequestHandler:
         Malformed, Unauthenticated and CloseConnection, which this can raise, close the connection.
         """
         if session.speaks_sasl and session.mechanism:
-            return await self._handle_sasl(frame, session)
+            return await self._handle_raw_sasl(frame, session)
         try:
             key, version, correlation, size = _HEADER.unpack_from(frame)
             at = _HEADER.size + max(size, 0)
@@ -83,10 +83,10 @@ class RequestHandler:
                 if api is None or key != ApiKey.API_VERSIONS or at > len(frame):
                     raise Malformed(f"version {version} of API key {key} is not supported")
                 # Clients try their newest version first, and then one that this response offers.
-                return _frame_response(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
+                return _frame_response(api, 0, correlation, _api_versions_response(ErrorCode.UNSUPPORTED_VERSION))
             if key not in _BEFORE_LOGIN:
                 async with session.checking:
-                    await self._check(session)
+                    await self._check_authentication(session)
                 if not session.is_admitted:
                     raise Unauthenticated(f"the client sent {api.key.name} before authenticating")
             body_at = skip_tags(frame, at) if api.is_flexible(version) else at
@@ -104,7 +104,7 @@ class RequestHandler:
         if session.flow is not None:
             session.flow.set_user(session.quota_principal)
         if key == ApiKey.API_VERSIONS:
-            return _frame_response(api, version, correlation, _api_versions(ErrorCode.NONE))
+            return _frame_response(api, version, correlation, _api_versions_response(ErrorCode.NONE))
         try:
             response = await self._handlers[api.key](request, version, session)
         except ValueError as error:
@@ -117,7 +117,7 @@ class RequestHandler:
             response = {**response, "throttle_time_ms": THROTTLE_MS}
         return _frame_response(api, version, correlation, response, repeated)
 
-    async def _handle_sasl(self, message: bytes, session: KafkaSession) -> bytes:
+    async def _handle_raw_sasl(self, message: bytes, session: KafkaSession) -> bytes:
         """Handle a raw SASL message, as clients send them after a handshake of version 0."""
         request = SimpleNamespace(auth_bytes=message)
         response = await self._handlers[ApiKey.SASL_AUTHENTICATE](request, 0, session)
@@ -128,13 +128,13 @@ class RequestHandler:
         return _SIZE.pack(len(data)) + data
 
 
-def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
+def _api_versions_response(code: ErrorCode) -> Mapping[str, Any]:
     offered = [{"api_key": key, "min_version": api.first, "max_version": api.last} for key, api in APIS.items()]
     return {"error_code": code, "api_keys": offered}
 
 
 def _frame_response(
-    api: Api, version: int, correlation: int, response: Mapping[str, Any], repeated: RepeatedFetch | None = None
+    api: Api, version: int, correlation: int, response: Mapping[str, Any], repeated: LastFetchCache | None = None
 ) -> Encoded:
     is_flexible = api.is_flexible(version)
     has_features = api.key is ApiKey.API_VERSIONS

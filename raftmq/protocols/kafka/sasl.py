@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftmq.common.auth.authentication import Authenticator, SignedIn
+from raftmq.common.auth.authentication import Authenticator, LoginResult
 from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -40,7 +40,7 @@ class SaslHandlers:
         self, request: request_types.SaslHandshake, version: int, session: KafkaSession
     ) -> Response:
         mechanisms = [*MECHANISMS, PLAIN] if session.accepts_passwords else [*MECHANISMS]
-        if session.accepts_passwords and self._authenticator.accepts_tokens:  # A token is as secret as a password.
+        if session.accepts_passwords and self._authenticator.has_token_issuers:  # A token is as secret as a password.
             mechanisms.append(OAUTHBEARER)
         is_known = request.mechanism in mechanisms
         session.mechanism = request.mechanism if is_known else ""
@@ -64,7 +64,7 @@ class SaslHandlers:
                 token, name = parse_oauthbearer(request.auth_bytes)
                 response, login = b"", await self._authenticator.sign_in_by_token(token, name, session.host)
             elif session.login is None:
-                await self._wait_for_users(session)
+                await self._wait_for_user_metadata(session)
                 challenge, session.login = self._authenticator.begin(
                     session.mechanism, request.auth_bytes, session.host
                 )
@@ -82,7 +82,7 @@ class SaslHandlers:
         session.caller, session.authorization = login.caller, f"Bearer {login.token}"
         return {"auth_bytes": response, "session_lifetime_ms": self._authenticator.remaining_ms(login)}
 
-    async def _wait_for_users(self, session: KafkaSession) -> None:
+    async def _wait_for_user_metadata(self, session: KafkaSession) -> None:
         """Wait for the current users, so that one who was just added through another node can log in here at once.
 
         Raises NotReady if this node has just started and has not received them.
@@ -90,9 +90,9 @@ class SaslHandlers:
         await self._view.wait_until_replayed(CallContext.for_new_call(WAIT_MS, session.caller))
         await self._view.controller.catch_up(CATCH_UP_MS)
 
-    async def _authenticate_password(self, message: bytes, session: KafkaSession) -> SignedIn:
+    async def _authenticate_password(self, message: bytes, session: KafkaSession) -> LoginResult:
         credential = b":".join(parse_plain(message))
-        await self._wait_for_users(session)
+        await self._wait_for_user_metadata(session)
         return await self._authenticator.sign_in_by_password(
             credential, session.host, is_encrypted=session.accepts_passwords
         )

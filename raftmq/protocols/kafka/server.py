@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.node.background_tasks import start_supervised
@@ -21,14 +21,14 @@ from raftmq.protocols.kafka.admin.quota_admin import QuotaHandlers
 from raftmq.protocols.kafka.admin.reassignments import ReassignmentHandlers
 from raftmq.protocols.kafka.admin.scram_admin import ScramHandlers
 from raftmq.protocols.kafka.admin.topics import TopicHandlers, default_policy
-from raftmq.protocols.kafka.admin.transaction_admin import TransactionToolHandlers
+from raftmq.protocols.kafka.admin.transaction_admin import TransactionAdminHandlers
 from raftmq.protocols.kafka.connection import KafkaServer
 from raftmq.protocols.kafka.fetch.fetches import FetchHandler
 from raftmq.protocols.kafka.fetch.offset_lookups import OffsetLookups
-from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
-from raftmq.protocols.kafka.groups.consumer_protocol import MemberHandlers
+from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
+from raftmq.protocols.kafka.groups.consumer_protocol import ConsumerHeartbeatHandler
 from raftmq.protocols.kafka.groups.find_coordinator import FindCoordinatorHandler
-from raftmq.protocols.kafka.groups.group_admin import GroupToolHandlers
+from raftmq.protocols.kafka.groups.group_admin import GroupAdminHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators
 from raftmq.protocols.kafka.groups.offsets import OffsetHandlers
 from raftmq.protocols.kafka.produce.produce_handlers import ProduceHandler
@@ -68,9 +68,9 @@ class KafkaHandlers:
         configs = ConfigHandlers(config, address_of, store)
         coordinators = GroupCoordinators(view, coordinator)
         transactions = TransactionHandlers()
-        transaction_tools = TransactionToolHandlers(view)
-        self._groups = groups = GroupHandlers(coordinators)
-        self._members = members = MemberHandlers(coordinators, groups)
+        transaction_tools = TransactionAdminHandlers(view)
+        self._groups = groups = ClassicGroupHandlers(coordinators)
+        self._heartbeat_handler = members = ConsumerHeartbeatHandler(coordinators, groups)
         self._share_members = share_members = ShareMemberHandlers(view, coordinators, groups, store)
         retention_ms = config.cluster.timeouts.offsets_retention_ms
         self._share_expiry = ShareGroupExpiry(share_members, store, node, retention_ms)
@@ -78,7 +78,7 @@ class KafkaHandlers:
         share_fetches = ShareFetchHandlers(view, self.share_sessions)
         share_admin = ShareAdminHandlers(view, share_members, store)
         offsets = OffsetHandlers(coordinators, groups)
-        tools = GroupToolHandlers(coordinators, groups, members, share_admin)
+        tools = GroupAdminHandlers(coordinators, groups, members, share_admin)
         acls = AclHandlers(view)
         quotas = QuotaHandlers(view)
         users = ScramHandlers(view)
@@ -144,13 +144,13 @@ class KafkaHandlers:
         """Expire silent members of all groups, and unused share groups, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._share_expiry.run())
-            await self._sweep()
+            await self._maintain_groups_forever()
 
-    async def _sweep(self) -> None:
+    async def _maintain_groups_forever(self) -> None:
         while True:
-            await next_turn(SWEEP_EVERY_S)
+            await sleep_until_aligned(SWEEP_EVERY_S)
             self._groups.load_groups()
-            self._members.forget_silent()
+            self._heartbeat_handler.forget_silent_members()
             self._share_members.sweep()
 
     def close(self) -> None:
@@ -173,7 +173,7 @@ class KafkaFrontEnd(KafkaServer):
     ) -> None:
         sasl = SaslHandlers(view, calls.authenticator)
         self._handlers = KafkaHandlers(config, view, coordinator, address_of, sasl, ClientContext(calls, counts))
-        self._upkeep: asyncio.Task[None] | None = None
+        self._group_maintenance_task: asyncio.Task[None] | None = None
         super().__init__(
             calls,
             self._handlers.table,
@@ -185,12 +185,12 @@ class KafkaFrontEnd(KafkaServer):
         )
 
     def start(self) -> None:
-        self._upkeep = start_supervised(self._handlers.run(), "kafka-groups")
+        self._group_maintenance_task = start_supervised(self._handlers.run(), "kafka-groups")
 
     async def close(self, grace_s: float) -> None:
         self._handlers.share_sessions.is_stopping = True
         await super().close(grace_s)
         await self._handlers.share_sessions.stop(RELEASE_WITHIN_S)
-        if self._upkeep is not None:
-            self._upkeep.cancel()
+        if self._group_maintenance_task is not None:
+            self._group_maintenance_task.cancel()
         self._handlers.close()

@@ -17,8 +17,8 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, supported_settin
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, format_value, invalid_parameter_error
-from raftmq.protocols.sqs.request_parameters import json_object
-from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
+from raftmq.protocols.sqs.request_parameters import parse_json_object
+from raftmq.protocols.sqs.stored_attributes import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, parse_label
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
 
 GROUP = "sqs"
@@ -97,10 +97,10 @@ class Queue:
         return _visibility_s(self.group.settings)
 
 
-def queue_in(image: MetadataImage, name: str) -> Queue | None:
+def find_queue(image: MetadataImage, name: str) -> Queue | None:
     topic = image.topics.get(name)
     group = None if topic is None else find(image, topic.topic_id, GROUP)
-    return None if topic is None or group is None else Queue(topic, group, label_of(topic.settings.sqs_settings))
+    return None if topic is None or group is None else Queue(topic, group, parse_label(topic.settings.sqs_settings))
 
 
 # -- names -------------------------------------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ def name_in_arn(arn: object) -> str:
 # -- attributes --------------------------------------------------------------------------------------------------------
 
 
-def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
+def default_queue_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
     """Return the default raftmq queue settings of a new SQS queue, before its attributes are applied.
 
     `is_own` means that its topic is created for it; an existing topic keeps its retention.
@@ -143,7 +143,7 @@ def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
     )
 
 
-def lease_ms_of(visibility_s: int) -> int:
+def visibility_to_lease_ms(visibility_s: int) -> int:
     """Convert a visibility timeout to a lease duration. A timeout of 0 becomes the shortest possible lease."""
     return max(LEASE_MS_MIN, visibility_s * 1000)
 
@@ -201,7 +201,7 @@ def apply_attributes(
     for spelled, value in given.items():
         name = spelled.strip()
         if name == "VisibilityTimeout":
-            settings = replace(settings, lease_ms=lease_ms_of(_parse_number(name, value)))
+            settings = replace(settings, lease_ms=visibility_to_lease_ms(_parse_number(name, value)))
         elif name == "MessageRetentionPeriod":
             settings = replace(settings, message_ttl_ms=_parse_number(name, value) * 1000)
         elif name == "DelaySeconds":
@@ -210,12 +210,12 @@ def apply_attributes(
             )
             label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _parse_number(name, value)})
         elif name == "RedrivePolicy":
-            settings = _with_redrive(settings, value)
+            settings = _with_redrive_policy(settings, value)
             label = label.model_copy(update={"suspended_receives": 0})
         elif name in _IN_LABEL:
             label = label.model_copy(update={_IN_LABEL[name]: _parse_number(name, value)})
         else:
-            texts = label.texts | {name: _validate_text(name, value, is_fifo=settings.ordered_by_key)}
+            texts = label.texts | {name: _validate_text_attribute(name, value, is_fifo=settings.ordered_by_key)}
             label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
     if label.partitions > 1 and "DeduplicationScope" not in label.texts:
         raise _invalid_attribute_error(
@@ -247,7 +247,7 @@ def _parse_number(name: str, value: str) -> int:
     return number
 
 
-def _validate_text(name: str, value: str, *, is_fifo: bool) -> str:
+def _validate_text_attribute(name: str, value: str, *, is_fifo: bool) -> str:
     """Validate an SQS queue attribute that has no raftmq setting, and return the text to store for it.
 
     The text goes in the queue's label, and is empty if there is nothing to store.
@@ -279,7 +279,7 @@ def _validate_text(name: str, value: str, *, is_fifo: bool) -> str:
 CANNOT_DENY = "raftmq does not enforce policies, so they cannot deny access. Use 'raftmq acl' instead."
 
 
-def only_allows(policy: Mapping[str, object]) -> bool:
+def has_only_allow_statements(policy: Mapping[str, object]) -> bool:
     """Return whether every statement of an access policy has the effect Allow."""
     statements = policy.get("Statement", [])
     listed = statements if isinstance(statements, list) else [statements]
@@ -287,11 +287,11 @@ def only_allows(policy: Mapping[str, object]) -> bool:
 
 
 def _check_policy(name: str, value: str) -> None:
-    policy = json_object(value) if len(value) <= POLICY_MAX else None
+    policy = parse_json_object(value) if len(value) <= POLICY_MAX else None
     if policy is None:
         raise _invalid_attribute_error(name, f"It must be a JSON object of at most {POLICY_MAX} characters.")
     if name == "Policy":
-        if not only_allows(policy):
+        if not has_only_allow_statements(policy):
             raise _invalid_attribute_error(name, CANNOT_DENY)
         return
     permission = policy.get("redrivePermission")
@@ -307,8 +307,8 @@ def _check_policy(name: str, value: str) -> None:
         )
 
 
-def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
-    policy = json_object(value or "{}")
+def _with_redrive_policy(settings: QueueSettings, value: str) -> QueueSettings:
+    policy = parse_json_object(value or "{}")
     if policy is None:
         raise invalid_parameter_error("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
     target = name_in_arn(policy.get("deadLetterTargetArn"))
@@ -323,9 +323,9 @@ def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
     )
 
 
-def takes_dead_letters(target: Queue, source: str) -> bool:
+def is_redrive_source_allowed(target: Queue, source: str) -> bool:
     """Return whether the RedriveAllowPolicy of `target` allows the queue `source`."""
-    policy: dict[str, Any] = json_object(target.label.texts.get("RedriveAllowPolicy", "")) or {}
+    policy: dict[str, Any] = parse_json_object(target.label.texts.get("RedriveAllowPolicy", "")) or {}
     sources = policy.get("sourceQueueArns")
     if isinstance(sources, list) and sources:
         return source in map(name_in_arn, sources)
@@ -337,11 +337,11 @@ def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
     if len(tags) > TAGS_MAX:
         raise SqsError("InvalidParameterValue", f"Too many tags added for queue {queue}.")
     if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):
-        raise bad_tag_keys()
+        raise invalid_tag_keys_error()
     if any(len(value) > TAG_VALUE_MAX for value in tags.values()):
         raise SqsError("InvalidParameterValue", f"Tag values must be at most {TAG_VALUE_MAX} characters in length.")
     return label.model_copy(update={"tags": dict(tags)})
 
 
-def bad_tag_keys() -> SqsError:
+def invalid_tag_keys_error() -> SqsError:
     return SqsError("InvalidParameterValue", f"Tag keys must be between 1 and {TAG_KEY_MAX} characters in length.")

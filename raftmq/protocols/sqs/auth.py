@@ -22,10 +22,10 @@ from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.http_server import SqsConnection
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.signatures import (
-    Claim,
-    Head,
+    RequestHead,
     SigningKeys,
-    parse_claim,
+    UnverifiedSignature,
+    parse_signature,
     signature_mismatch_error,
     string_to_sign,
 )
@@ -38,8 +38,8 @@ CATCH_UP_MS = 500
 class SignedRequest:
     """A request that is signed with a known access key, and whose signature is not verified yet."""
 
-    head: Head
-    claim: Claim
+    head: RequestHead
+    claim: UnverifiedSignature
 
 
 class RequestAuthenticator:
@@ -49,11 +49,11 @@ class RequestAuthenticator:
     def __init__(self, context: SqsContext) -> None:
         self._calls = context.calls
         self._cluster = context.cluster
-        self._keys = SigningKeys()
-        self._catching_up = asyncio.Lock()
-        self._waiting: dict[asyncio.Timeout, str] = {}
+        self._signing_keys = SigningKeys()
+        self._catch_up_lock = asyncio.Lock()
+        self._key_ids_by_long_poll: dict[asyncio.Timeout, str] = {}
         """The long polls in progress, with the ids of their access keys."""
-        self._watch: asyncio.Task[None] | None = None
+        self._revocation_watcher: asyncio.Task[None] | None = None
 
     async def check_headers(self, request: web.BaseRequest, connection: SqsConnection) -> SignedRequest | None:
         """Check a request's credentials before its body is read. Raise SqsError or RaftmqError if they are missing or
@@ -64,7 +64,7 @@ class RequestAuthenticator:
         signed = None
         if self._calls.authorizer is not None:
             if (signed := _parse_signature(request)) is not None:
-                await self._require_key(signed.claim.key_id, connection.host)
+                await self._require_access_key(signed.claim.key_id, connection.host)
         elif keys := self._cluster.image.users.keys:
             with suppress(SqsError):
                 signed = _parse_signature(request)
@@ -74,18 +74,18 @@ class RequestAuthenticator:
             raise SqsError("MissingAuthenticationToken", problem, 403)
         return signed
 
-    async def _require_key(self, key_id: str, address: str) -> None:
+    async def _require_access_key(self, key_id: str, address: str) -> None:
         cluster = self._cluster
         if is_key_id(key_id) and not (key_id in cluster.image.users.keys and cluster.was_current()):
             # The key may be new. The lock keeps unauthenticated clients from flooding the controller.
             with suppress(TimeoutError):
-                async with asyncio.timeout(2 * CATCH_UP_MS / 1000), self._catching_up:
+                async with asyncio.timeout(2 * CATCH_UP_MS / 1000), self._catch_up_lock:
                     await cluster.catch_up(CATCH_UP_MS)
             if not cluster.was_current():  # the key may have been revoked without this node knowing
                 raise NotReady("this node has not yet received the current access keys from the controller")
         if key_id not in cluster.image.users.keys:
             self._calls.authenticator.note_failure("", address)
-            raise _unknown_key()
+            raise _unknown_access_key_error()
 
     async def caller(self, signed: SignedRequest | None, connection: SqsConnection, body: bytes) -> Caller:
         """Verify the signature, and return the principal. This can raise SqsError or RaftmqError."""
@@ -93,12 +93,16 @@ class RequestAuthenticator:
             return connection.certified
 
         def is_signed_by(secret: str) -> bool:
-            return self._keys.has_signed(secret, signed.claim, string_to_sign(signed.head, signed.claim, body))
+            return self._signing_keys.is_signature_valid(
+                secret, signed.claim, string_to_sign(signed.head, signed.claim, body)
+            )
 
         try:
-            return await self._calls.authenticator.by_access_key(signed.claim.key_id, connection.host, is_signed_by)
+            return await self._calls.authenticator.authenticate_access_key(
+                signed.claim.key_id, connection.host, is_signed_by
+            )
         except UnknownKey:
-            raise _unknown_key() from None
+            raise _unknown_access_key_error() from None
         except Unauthenticated:
             raise signature_mismatch_error(
                 "The secret access key is wrong, or the request was modified in transit."
@@ -110,26 +114,28 @@ class RequestAuthenticator:
             return await operation
         try:
             async with asyncio.timeout(None) as waiting:
-                self._waiting[waiting] = signed.claim.key_id
-                self._watch = self._watch or asyncio.create_task(self._cancel_revoked(), name="sqs-keys")
+                self._key_ids_by_long_poll[waiting] = signed.claim.key_id
+                self._revocation_watcher = self._revocation_watcher or asyncio.create_task(
+                    self._cancel_revoked_polls(), name="sqs-keys"
+                )
                 try:
                     return await operation
                 finally:
-                    del self._waiting[waiting]
-                    if not self._waiting:
-                        self._watch.cancel()
-                        self._watch = None
+                    del self._key_ids_by_long_poll[waiting]
+                    if not self._key_ids_by_long_poll:
+                        self._revocation_watcher.cancel()
+                        self._revocation_watcher = None
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise _unknown_key() from None
+            raise _unknown_access_key_error() from None
 
-    async def _cancel_revoked(self) -> None:
+    async def _cancel_revoked_polls(self) -> None:
         seen = None
         while True:
             if (keys := self._cluster.image.users.keys) is not seen:
                 seen = keys
-                for waiting, key_id in self._waiting.items():
+                for waiting, key_id in self._key_ids_by_long_poll.items():
                     if key_id not in keys and not waiting.expired():
                         waiting.reschedule(0)
             await self._cluster.change()
@@ -140,16 +146,16 @@ def _parse_signature(request: web.BaseRequest) -> SignedRequest | None:
     headers: dict[str, list[str]] = {}
     for name, value in request.headers.items():
         headers.setdefault(name.lower(), []).append(value)
-    head = Head(request.method, *target_of(request), headers)
-    claim = parse_claim(head, time.time())
+    head = RequestHead(request.method, *raw_path_and_query(request), headers)
+    claim = parse_signature(head, time.time())
     return None if claim is None else SignedRequest(head, claim)
 
 
-def target_of(request: web.BaseRequest) -> tuple[bytes, bytes]:
+def raw_path_and_query(request: web.BaseRequest) -> tuple[bytes, bytes]:
     """Return the raw path and query of a request."""
     path, _, query = request.raw_path.encode(errors="surrogateescape").partition(b"?")
     return path, query
 
 
-def _unknown_key() -> SqsError:
+def _unknown_access_key_error() -> SqsError:
     return SqsError("InvalidClientTokenId", "The access key id does not exist. It may have been revoked.", 403)

@@ -63,12 +63,12 @@ def to_sqs_error(error: RaftmqError | SqsError) -> SqsError:
     if isinstance(error, SqsError):
         return error
     if isinstance(error, errors.UnknownTopic | errors.UnknownQueueGroup):
-        return no_such_queue()
+        return no_such_queue_error()
     name, status = next((row[1:] for row in _BY_KIND if isinstance(error, row[0])), ("ServiceUnavailable", 503))
     return SqsError(name, f"{error.reason}: {error}", status)
 
 
-def no_such_queue() -> SqsError:
+def no_such_queue_error() -> SqsError:
     return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 

@@ -17,15 +17,15 @@ from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded
 from raftmq.node.net.rejection_limit import RejectionLimit
-from raftmq.node.scheduling.scheduler import WorkClass, continue_as
+from raftmq.node.scheduling.scheduler import WorkClass, switch_work_class
 from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs import query_protocol
-from raftmq.protocols.sqs.auth import RequestAuthenticator, target_of
+from raftmq.protocols.sqs.auth import RequestAuthenticator, raw_path_and_query
 from raftmq.protocols.sqs.errors import SqsError, format_value, to_sqs_error
 from raftmq.protocols.sqs.http_server import HttpServer, SqsConnection
 from raftmq.protocols.sqs.operations import OPERATIONS
 from raftmq.protocols.sqs.record_mapping import TRACE_MAX, new_id
-from raftmq.protocols.sqs.request_parameters import Json, json_object, text
+from raftmq.protocols.sqs.request_parameters import Json, parse_json_object, text
 from raftmq.protocols.sqs.session import REGION, SqsSession
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.sns import operations as sns
@@ -52,7 +52,7 @@ class RequestHandler:
         self.http = HttpServer(context, self._handle, connections)
         self._context = context
         self._authenticator = RequestAuthenticator(context)
-        self._rejections = RejectionLimit(THROTTLED_PER_S)
+        self._rejection_limit = RejectionLimit(THROTTLED_PER_S)
 
     async def _handle(self, request: web.BaseRequest, connection: SqsConnection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
@@ -71,11 +71,11 @@ class RequestHandler:
                 service, name, params = _parse_query_request(request, body)
             del body
             if name in _RELEASING:
-                await continue_as(WorkClass.RELEASING)
+                await switch_work_class(WorkClass.RELEASING)
             else:
-                reject_if_overloaded(self._rejections)
+                reject_if_overloaded(self._rejection_limit)
             session = SqsSession(
-                self._context, caller, connection.host, *_endpoint_and_region(request), _trace(request)
+                self._context, caller, connection.host, *_endpoint_and_region(request), _trace_header(request)
             )
             connection.flow.set_user(session.quota_principal)
             activity = session.activity = connection.activity
@@ -86,12 +86,12 @@ class RequestHandler:
                 self._authenticator.run_until_revoked(signed, operation) if name == "ReceiveMessage" else operation
             )
             response = (
-                _response(result)
+                _json_response(result)
                 if service is None
                 else _xml_response(partial(query_protocol.render_result, service, name, result))
             )
         except Exception as error:  # noqa: BLE001  a bug must fail only this request
-            sqs_error = _error_of(error)
+            sqs_error = _exception_to_sqs_error(error)
             if service is query_protocol.SNS:
                 sqs_error = sns.to_sns_error(error if isinstance(error, RaftmqError) else sqs_error, name)
             outcome = sqs_error.name
@@ -116,7 +116,7 @@ def _reject_browsers(request: web.BaseRequest) -> None:
 
 def _parse_query_request(request: web.BaseRequest, body: bytes) -> tuple[query_protocol.Service, str, Json]:
     """Return the service, operation and parameters of a query request. Older SDKs name a queue by the request's URL."""
-    path, parameters = target_of(request)
+    path, parameters = raw_path_and_query(request)
     params = query_protocol.read(parameters, body)
     if request.method not in ("GET", "POST") or not (name := text(params, "Action")):
         raise SqsError(
@@ -139,7 +139,7 @@ def _parse_json_request(request: web.BaseRequest, body: bytes) -> tuple[str, Jso
     name = target.removeprefix(TARGET)
     if name == target or name not in OPERATIONS:
         raise SqsError("InvalidAction", f"The action {format_value(target)} is not valid for this endpoint.")
-    if (params := json_object(body or b"{}")) is None:
+    if (params := parse_json_object(body or b"{}")) is None:
         raise SqsError("SerializationException", "The request body is not a JSON object, or has too many values.")
     return name, params
 
@@ -163,13 +163,13 @@ def _endpoint_path(request: web.BaseRequest) -> str:
     return path.rstrip("/") if _PATH.fullmatch(path) else ""
 
 
-def _trace(request: web.BaseRequest) -> str:
+def _trace_header(request: web.BaseRequest) -> str:
     """Return the request's trace header, or an empty string if it has no valid one."""
     trace = request.headers.get("X-Amzn-Trace-Id", "")
     return trace if len(trace) <= TRACE_MAX and trace.isascii() and trace.isprintable() else ""
 
 
-def _error_of(error: Exception) -> SqsError:
+def _exception_to_sqs_error(error: Exception) -> SqsError:
     if isinstance(error, SqsError | RaftmqError):
         return to_sqs_error(error)
     if not isinstance(error, ConnectionError):
@@ -177,7 +177,7 @@ def _error_of(error: Exception) -> SqsError:
     return SqsError("InternalFailure", "The request failed. See the node's log for the cause.", 500)
 
 
-def _response(result: Json, status: int = 200) -> web.Response:
+def _json_response(result: Json, status: int = 200) -> web.Response:
     headers = {
         "Content-Type": "application/x-amz-json-1.0",
         "Server": "raftmq",
@@ -187,7 +187,9 @@ def _response(result: Json, status: int = 200) -> web.Response:
 
 
 def _error_response(sqs_error: SqsError) -> web.Response:
-    response = _response({"__type": f"com.amazonaws.sqs#{sqs_error.name}", "message": sqs_error.text}, sqs_error.status)
+    response = _json_response(
+        {"__type": f"com.amazonaws.sqs#{sqs_error.name}", "message": sqs_error.text}, sqs_error.status
+    )
     response.headers["x-amzn-query-error"] = f"{sqs_error.code};{'Sender' if sqs_error.status < 500 else 'Receiver'}"
     return response
 

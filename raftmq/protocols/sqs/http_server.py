@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftmq.common.auth.principals import ANONYMOUS
-from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.scheduling.client_timeout import ClientTimeout
 from raftmq.node.scheduling.memory_budget import COPIES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
@@ -69,7 +69,9 @@ class SqsConnection(web.RequestHandler):
         peer = peer_of(transport)
         self.host, self.certified = peer.host, peer.caller
         self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
-        self.flow = Flow(self._context.calls.scheduler, peer.caller.name or client_at(peer.host), self.activity.label)
+        self.flow = Flow(
+            self._context.calls.scheduler, peer.caller.name or client_name_for_host(peer.host), self.activity.label
+        )
         self._request_memory = Reservation(self._context.calls.budget, Purpose.PUBLISHES, self.flow)
         if self._registry.admit(self, peer.host):
             self._registry.mark_idle(self)
@@ -103,7 +105,7 @@ class SqsConnection(web.RequestHandler):
             is_waiting = request.headers.get("Expect", "").lower() == "100-continue"
             if is_waiting and self.transport is not None and not self.transport.is_closing():
                 self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            return await self._read_slowly(request)
+            return await self._read_body_within_budget(request)
         except TimeoutError:
             raise SqsError("RequestTimeout", f"The request body was not received within {BODY_S:.0f} s.", 408) from None
         except (HttpProcessingError, web.RequestPayloadError):
@@ -111,7 +113,7 @@ class SqsConnection(web.RequestHandler):
                 "MalformedInput", "The request body does not match the length or encoding in its headers."
             ) from None
 
-    async def _read_slowly(self, request: web.BaseRequest) -> bytes:
+    async def _read_body_within_budget(self, request: web.BaseRequest) -> bytes:
         data = bytearray()
         await self._read_into(data, request, SMALL_BYTES)
         if len(data) > SMALL_BYTES:
@@ -151,9 +153,9 @@ class HttpServer:
     def __init__(self, context: SqsContext, handle: Handler, connections: ConnectionRegistry[SqsConnection]) -> None:
         self.context = context
         self.connections = connections
-        self.server = web.Server(self._serve, handler_cancellation=True)
-        self._handle = handle
-        self._busy: set[SqsConnection] = set()
+        self.server = web.Server(self._serve_request, handler_cancellation=True)
+        self._request_handler = handle
+        self._busy_connections: set[SqsConnection] = set()
         self._changed = asyncio.Event()
 
     def accept(self) -> SqsConnection:
@@ -164,13 +166,13 @@ class HttpServer:
         reaches its connection limit.
         """
         self.connections.mark_busy(connection)
-        self._busy.add(connection)
+        self._busy_connections.add(connection)
 
-    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _serve_request(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
         assert isinstance(connection, SqsConnection)
         try:
-            response = await connection.flow.run(self._handle(request, connection))
+            response = await connection.flow.run(self._request_handler(request, connection))
             if self.context.is_closing or not request.content.is_eof():
                 response.force_close()
             if (response.content_length or 0) > SMALL_BYTES:
@@ -178,8 +180,8 @@ class HttpServer:
             return response
         finally:
             connection.release_memory()
-            if connection in self._busy:
-                self._busy.remove(connection)
+            if connection in self._busy_connections:
+                self._busy_connections.remove(connection)
                 self._changed.set()
                 self.connections.mark_idle(connection)
 
@@ -187,11 +189,11 @@ class HttpServer:
         """Finish the requests in flight within `grace_s`, and close all connections."""
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                while self._busy:
+                while self._busy_connections:
                     self._changed.clear()
                     await self._changed.wait()
         for connection in self.connections:
-            if connection in self._busy:
+            if connection in self._busy_connections:
                 connection.abort()
             else:
                 connection.force_close()

@@ -27,20 +27,20 @@ import structlog
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
-from raftmq.core.metadata.cross_protocol_queues import other_groups
+from raftmq.core.metadata.cross_protocol_queues import other_queue_groups
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
-from raftmq.core.records.header_signatures import Seals
+from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import PermissionDenied, RaftmqError
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters
-from raftmq.protocols.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
+from raftmq.protocols.sqs.attributes import GROUP, Queue, find_queue, name_in_arn
 from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid_parameter_error, to_sqs_error
-from raftmq.protocols.sqs.queues import count_visible, counts_of, sources_of
+from raftmq.protocols.sqs.queues import count_visible, dead_letter_sources, fetch_partition_counts
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.send_message import by_partition
-from raftmq.protocols.sqs.session import SqsSession, only_group
+from raftmq.protocols.sqs.send_message import assign_partitions
+from raftmq.protocols.sqs.session import SqsSession, single_partition_raft_group
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import RATE_MAX, Label, Move
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
@@ -62,7 +62,7 @@ async def start_message_move_task(session: SqsSession, params: Json) -> Json:
     destination = ""
     per_s = request_parameters.number(params, "MaxNumberOfMessagesPerSecond", 1, RATE_MAX, 0)
     session.authorize(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=source.name, group=GROUP))
-    if not sources_of(session, source):
+    if not dead_letter_sources(session, source):
         raise SqsError("InvalidParameterValue", "Source queue must be configured as a Dead Letter Queue.")
     if request_parameters.text(params, "DestinationArn"):
         target = await _queue_from_arn(session, params, "DestinationArn")
@@ -74,9 +74,12 @@ async def start_message_move_task(session: SqsSession, params: Json) -> Json:
             )
         destination = target.name
         session.authorize(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(topic=destination))
-    counts = await counts_of(session, source)
+    counts = await fetch_partition_counts(session, source)
     ends = await session.call(
-        rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=source.name), group=only_group(source), retry=True
+        rpc_methods.LIST_OFFSETS,
+        broker_pb2.ListOffsetsRequest(topic=source.name),
+        group=single_partition_raft_group(source),
+        retry=True,
     )
     move = Move(
         id=record_mapping.new_id(),
@@ -91,7 +94,7 @@ async def start_message_move_task(session: SqsSession, params: Json) -> Json:
     if session.calls.authorizer is not None:
         await session.context.cluster.ensure_secret(CALL_MS)
         move = move.model_copy(update={"user": session.caller.name})
-        move = move.model_copy(update={"seal": _seal(session.context.cluster.image, source, move)})
+        move = move.model_copy(update={"seal": _sign_move_task(session.context.cluster.image, source, move)})
 
     def add_move(label: Label) -> Label:
         if any(other.id == move.id for other in label.moves):
@@ -100,8 +103,8 @@ async def start_message_move_task(session: SqsSession, params: Json) -> Json:
             raise SqsError("InvalidParameterValue", "There is already a task running for this source queue.")
         return label.model_copy(update={"moves": (move, *label.moves[: TASKS_KEPT - 1])})
 
-    await session.relabel(source, add_move)
-    return {"TaskHandle": _handle(session, source, move)}
+    await session.update_queue_metadata(source, add_move)
+    return {"TaskHandle": _encode_task_handle(session, source, move)}
 
 
 async def list_message_move_tasks(session: SqsSession, params: Json) -> Json:
@@ -110,7 +113,7 @@ async def list_message_move_tasks(session: SqsSession, params: Json) -> Json:
     for move in source.label.moves[: request_parameters.number(params, "MaxResults", 1, TASKS_KEPT, 1)]:
         is_running = move.status == "RUNNING"
         optional = {
-            "TaskHandle": is_running and _handle(session, source, move),
+            "TaskHandle": is_running and _encode_task_handle(session, source, move),
             "DestinationArn": move.destination and session.arn(move.destination),
             "MaxNumberOfMessagesPerSecond": move.per_s,
             "FailureReason": move.failure,
@@ -133,7 +136,7 @@ async def list_message_move_tasks(session: SqsSession, params: Json) -> Json:
 async def cancel_message_move_task(session: SqsSession, params: Json) -> Json:
     handle = request_parameters.required_text(params, "TaskHandle")
     try:
-        named = request_parameters.json_object(base64.b64decode(handle, validate=True)) or {}
+        named = request_parameters.parse_json_object(base64.b64decode(handle, validate=True)) or {}
     except ValueError:
         named = {}
     if not name_in_arn(named.get("sourceArn")):
@@ -142,7 +145,7 @@ async def cancel_message_move_task(session: SqsSession, params: Json) -> Json:
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=source.name))
     if (move := source.label.running_move) is None or move.id != named.get("taskId"):
         raise SqsError("ResourceNotFoundException", "Task does not exist, or is not running.", 404)
-    return {"ApproximateNumberOfMessagesMoved": await _end(session, source, move, "CANCELLED")}
+    return {"ApproximateNumberOfMessagesMoved": await _end_move_task(session, source, move, "CANCELLED")}
 
 
 async def _queue_from_arn(session: SqsSession, params: Json, parameter: str) -> Queue:
@@ -158,11 +161,11 @@ async def _queue_from_arn(session: SqsSession, params: Json, parameter: str) -> 
     raise SqsError("ResourceNotFoundException", problem, 404)
 
 
-def _handle(session: SqsSession, source: Queue, move: Move) -> str:
+def _encode_task_handle(session: SqsSession, source: Queue, move: Move) -> str:
     return base64.b64encode(json.dumps({"taskId": move.id, "sourceArn": session.arn(source.name)}).encode()).decode()
 
 
-def _seal(image: MetadataImage, source: Queue, move: Move) -> str:
+def _sign_move_task(image: MetadataImage, source: Queue, move: Move) -> str:
     sealed = ["sqs move task", source.topic.topic_id, move.id, move.user, move.destination, move.until]
     return hmac.digest(image.users.secret, json.dumps(sealed).encode(), "sha256").hex()
 
@@ -177,10 +180,10 @@ async def _count_moved(session: SqsSession, source: Queue, move: Move) -> int:
 
     It includes messages that other clients delete.
     """
-    return max(0, _total_acked(await counts_of(session, source)) - move.acked_before)
+    return max(0, _total_acked(await fetch_partition_counts(session, source)) - move.acked_before)
 
 
-async def _end(session: SqsSession, source: Queue, move: Move, status: str, failure: str = "") -> int:
+async def _end_move_task(session: SqsSession, source: Queue, move: Move, status: str, failure: str = "") -> int:
     """End the message move task unless it has already ended, and return the number of messages moved."""
     moved = await _count_moved(session, source, move)
     last = move.model_copy(update={"status": status, "moved": moved, "failure": failure, "seal": ""})
@@ -188,14 +191,14 @@ async def _end(session: SqsSession, source: Queue, move: Move, status: str, fail
     def finish_move(label: Label) -> Label:
         return label.model_copy(update={"moves": (last, *label.moves[1:])}) if label.running_move == move else label
 
-    await session.relabel(source, finish_move)
+    await session.update_queue_metadata(source, finish_move)
     return moved
 
 
 # -- running tasks -----------------------------------------------------------------------------------------------------
 
 
-class Mover:
+class MoveTaskRunner:
     """Runs the message move tasks (dead-letter redrives) of the queues that this node leads."""
 
     def __init__(self, context: SqsContext) -> None:
@@ -215,9 +218,9 @@ class Mover:
                     if new is not None and "RUNNING" in new.settings.sqs_settings:
                         sources.add(new.name)
                 image = cluster.image
-                self._context.leaders.check_leaders()
+                self._context.leaders.fail_calls_to_old_leaders()
                 for name in sorted(sources):
-                    if (due_move := self._due_move(name)) is not None and (
+                    if (due_move := self._running_move_if_leader(name)) is not None and (
                         key := (name, due_move[1].id)
                     ) not in self._tasks:
                         self._tasks[key] = tasks.create_task(self._run_move(*key), name="sqs-move")
@@ -225,8 +228,8 @@ class Mover:
                     async with asyncio.timeout(PAUSE_S if sources else None):
                         await cluster.change()
 
-    def _due_move(self, name: str) -> tuple[Queue, Move] | None:
-        source = queue_in(self._context.cluster.image, name)
+    def _running_move_if_leader(self, name: str) -> tuple[Queue, Move] | None:
+        source = find_queue(self._context.cluster.image, name)
         if source is None or source.label.running_move is None:
             return None
         return (
@@ -237,9 +240,9 @@ class Mover:
 
     async def _run_move(self, name: str, task: str) -> None:
         """Run a message move task until it ends, or until this node no longer leads the source's first partition."""
-        run = _Run(self._context)
+        run = _MoveExecution(self._context)
         try:
-            while (due_move := self._due_move(name)) is not None and due_move[1].id == task:
+            while (due_move := self._running_move_if_leader(name)) is not None and due_move[1].id == task:
                 try:
                     await run.step(*due_move)
                 except (RaftmqError, SqsError):
@@ -250,49 +253,53 @@ class Mover:
             del self._tasks[name, task]
 
 
-class _Run:
+class _MoveExecution:
     """The execution of one message move task on this node."""
 
     def __init__(self, context: SqsContext) -> None:
         self._context = context
-        self._as_node = SqsSession(context).with_node_permissions(privileged_calls.SQS_MOVE_STATUS)
-        self._busy_at = asyncio.get_running_loop().time()
+        self._privileged_session = SqsSession(context).with_node_permissions(privileged_calls.SQS_MOVE_STATUS)
+        self._last_active_at = asyncio.get_running_loop().time()
 
     async def step(self, source: Queue, move: Move) -> None:
         """Move some messages, or end the task. Only transient errors are raised."""
         try:
-            if await self._move_some(self._as_owner(source, move), source, move):
+            if await self._move_batch(self._owner_session(source, move), source, move):
                 return
         except (RaftmqError, SqsError) as error:
             sqs_error = to_sqs_error(error)
             if not sqs_error.is_senders_fault or (isinstance(error, RaftmqError) and error.retriable):
-                self._busy_at = asyncio.get_running_loop().time()
+                self._last_active_at = asyncio.get_running_loop().time()
                 raise
             _log.warning("sqs move task failed", queue=source.name, reason=sqs_error.text)
-            await _end(self._as_node, source, move, "FAILED", f"{sqs_error.code}: {sqs_error.text}"[:SHOWN])
+            await _end_move_task(
+                self._privileged_session, source, move, "FAILED", f"{sqs_error.code}: {sqs_error.text}"[:SHOWN]
+            )
         else:
             # A dead node's leases expire within this time. Messages that others hold for longer stay theirs.
-            has_waited = asyncio.get_running_loop().time() - self._busy_at > LEASE_S + 2 * PAUSE_S
-            counts = await counts_of(self._as_node, source)
+            has_waited = asyncio.get_running_loop().time() - self._last_active_at > LEASE_S + 2 * PAUSE_S
+            counts = await fetch_partition_counts(self._privileged_session, source)
             if has_waited or all(
                 partition_counts.lowest_unfinished >= _end_offset(move, partition_counts.partition)
                 for partition_counts in counts
             ):
-                await _end(self._as_node, source, move, "COMPLETED")
+                await _end_move_task(self._privileged_session, source, move, "COMPLETED")
         await asyncio.sleep(PAUSE_S)
 
-    def _as_owner(self, source: Queue, move: Move) -> SqsSession:
+    def _owner_session(self, source: Queue, move: Move) -> SqsSession:
         """Return a session of the user who started the task."""
         if self._context.calls.authorizer is None:
             return SqsSession(self._context).with_node_permissions(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
         image = self._context.cluster.image
-        if not image.users.secret or not hmac.compare_digest(move.seal.encode(), _seal(image, source, move).encode()):
+        if not image.users.secret or not hmac.compare_digest(
+            move.seal.encode(), _sign_move_task(image, source, move).encode()
+        ):
             raise PermissionDenied(
                 "the move task has no valid signature, so the user who started it cannot be verified"
             )
         return SqsSession(self._context, Caller.user(move.user))
 
-    async def _move_some(self, session: SqsSession, source: Queue, move: Move) -> bool:
+    async def _move_batch(self, session: SqsSession, source: Queue, move: Move) -> bool:
         """Move one batch, and return whether it had any messages."""
         loop = asyncio.get_running_loop()
         count = min(AT_ONCE, move.per_s or AT_ONCE)
@@ -307,33 +314,37 @@ class _Run:
             only_existing_group=True,
         )
         request.lease.FromSeconds(LEASE_S)
-        leased = (await session.call(rpc_methods.RECEIVE, request, group=only_group(source), retry=True)).messages
+        leased = (
+            await session.call(rpc_methods.RECEIVE, request, group=single_partition_raft_group(source), retry=True)
+        ).messages
         due = [message for message in leased if message.offset < _end_offset(move, message.partition)]
         left = {message.token for message in leased}
         try:
-            for destination, messages in _by_destination(move, due, session.seals).items():
-                await self._copy(session, source, move, destination, messages)
+            for destination, messages in _group_by_destination(move, due, session.seals).items():
+                await self._copy_to_destination(session, source, move, destination, messages)
                 acks = queue_pb2.AckRequest(
                     topic=source.name, group=GROUP, tokens=[message.token for message in messages]
                 )
-                await session.call(rpc_methods.ACK, acks, group=only_group(source), retry=True)
+                await session.call(rpc_methods.ACK, acks, group=single_partition_raft_group(source), retry=True)
                 left.difference_update(acks.tokens)
                 self._context.messages["moved"] += len(messages)
         except (RaftmqError, SqsError):
-            await self._release(source, left)
+            await self._release_messages(source, left)
             raise
-        await self._release(source, left)
+        await self._release_messages(source, left)
         if due:
             await asyncio.sleep(began + len(due) / move.per_s - loop.time() if move.per_s else 0)
-            self._busy_at = loop.time()
+            self._last_active_at = loop.time()
         return bool(due)
 
-    async def _release(self, source: Queue, tokens: set[bytes]) -> None:
+    async def _release_messages(self, source: Queue, tokens: set[bytes]) -> None:
         if tokens:
             request = queue_pb2.ReleaseRequest(topic=source.name, group=GROUP, tokens=sorted(tokens), undelivered=True)
-            await self._as_node.call(rpc_methods.RELEASE, request, group=only_group(source), retry=True)
+            await self._privileged_session.call(
+                rpc_methods.RELEASE, request, group=single_partition_raft_group(source), retry=True
+            )
 
-    async def _copy(
+    async def _copy_to_destination(
         self, session: SqsSession, source: Queue, move: Move, name: str, messages: Sequence[queue_pb2.QueueMessage]
     ) -> None:
         if not name:
@@ -341,24 +352,24 @@ class _Run:
                 "CouldNotDetermineMessageSource", "A message has no source queue, so DestinationArn is required."
             )
         destination = await session.queue_named(name)
-        if not move.destination and other_groups(self._context.cluster.image, destination.topic, GROUP):
+        if not move.destination and other_queue_groups(self._context.cluster.image, destination.topic, GROUP):
             raise SqsError(
                 "UnsupportedOperation",
                 f"Other consumers of {name} would get these messages twice if they were moved back to that queue. "
                 "Set its ARN as DestinationArn to move them anyway.",
             )
-        origin = record_mapping.origin_of(self._context.cluster.cluster_id, source.topic.topic_id)
+        origin = record_mapping.topic_identity(self._context.cluster.cluster_id, source.topic.topic_id)
         copies = []
         ids = []
         for message in messages:
             record = message.record
             place = (message.partition, message.offset)
             system = record_mapping.system_headers(record, session.seals, message.append_time_ms)
-            is_restored = session.is_restored(message.append_time_ms)
+            is_restored = session.is_record_from_backup(message.append_time_ms)
             message_id = record_mapping.message_id(record, system, origin, *place, is_restored=is_restored)
             copies.append(record_mapping.copy_for_move(record, system, message_id, session.seals))
             ids.append(f"move {record_mapping.message_id_at(origin, *place)}")  # no deduplication id has a space
-        for partition, positions in by_partition(destination, copies, ids).items():
+        for partition, positions in assign_partitions(destination, copies, ids).items():
             request = broker_pb2.ProduceRequest(
                 topic=name,
                 partition=partition,
@@ -374,8 +385,8 @@ def _end_offset(move: Move, partition: int) -> int:
     return move.until[partition] if partition < len(move.until) else 0
 
 
-def _by_destination(
-    move: Move, messages: Sequence[queue_pb2.QueueMessage], seals: Seals
+def _group_by_destination(
+    move: Move, messages: Sequence[queue_pb2.QueueMessage], seals: HeaderSigner
 ) -> dict[str, list[queue_pb2.QueueMessage]]:
     """Group dead letters by the queue to move them to: the task's destination, or else each one's source queue.
 
@@ -384,5 +395,5 @@ def _by_destination(
     by_destination: dict[str, list[queue_pb2.QueueMessage]] = {}
     for message in messages:
         source = record_mapping.system_headers(message.record, seals, message.append_time_ms).get(record_mapping.SOURCE)
-        by_destination.setdefault(move.destination or record_mapping.text_of(source) or "", []).append(message)
+        by_destination.setdefault(move.destination or record_mapping.decode_sqs_text(source) or "", []).append(message)
     return by_destination

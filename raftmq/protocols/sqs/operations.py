@@ -15,7 +15,7 @@ from raftmq.protocols.sqs.session import SqsSession
 Operation = Callable[[SqsSession, Json], Awaitable[Json]]
 
 
-async def _no_permissions(_session: SqsSession, _params: Json) -> Json:
+async def _reject_permission_action(_session: SqsSession, _params: Json) -> Json:
     problem = "AddPermission and RemovePermission are not supported. Use 'raftmq acl' to control access to a queue."
     raise SqsError("UnsupportedOperation", problem)
 
@@ -42,6 +42,6 @@ OPERATIONS: Mapping[str, Operation] = {
     "StartMessageMoveTask": move_tasks.start_message_move_task,
     "ListMessageMoveTasks": move_tasks.list_message_move_tasks,
     "CancelMessageMoveTask": move_tasks.cancel_message_move_task,
-    "AddPermission": _no_permissions,
-    "RemovePermission": _no_permissions,
+    "AddPermission": _reject_permission_action,
+    "RemovePermission": _reject_permission_action,
 }

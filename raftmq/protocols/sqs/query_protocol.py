@@ -91,7 +91,7 @@ def read(*forms: bytes) -> Json:
     tree: Json = {}
     for name, value in (pair for form in forms for pair in parse_form(form)):
         try:
-            _put(tree, name.decode(), value.decode())
+            _insert_dotted_parameter(tree, name.decode(), value.decode())
         except UnicodeDecodeError:
             raise _malformed_query_error("The request is not valid UTF-8.") from None
     params: Json = _to_json_shape(tree)
@@ -100,7 +100,7 @@ def read(*forms: bytes) -> Json:
     return params
 
 
-def _put(tree: Json, name: str, value: str) -> None:
+def _insert_dotted_parameter(tree: Json, name: str, value: str) -> None:
     *way, last = name.split(".", DEPTH_MAX - 1)
     for part in way:
         tree = tree.setdefault(part, {})
@@ -117,18 +117,20 @@ def _to_json_shape(tree: Json | str) -> Any:
     shaped: Json = {}
     for name, value in tree.items():
         if name in _LISTS:
-            shaped.setdefault(_LISTS[name], []).extend(map(_to_json_shape, _elements(name, value)))
+            shaped.setdefault(_LISTS[name], []).extend(map(_to_json_shape, _list_parameter_items(name, value)))
             if name == "AttributeName" and isinstance(value, str):
                 shaped[name] = value  # SNS does not treat it as a list
         elif name in _MAPS:
-            shaped.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
+            shaped.setdefault(_MAPS[name], {}).update(
+                _parse_map_entry(name, element) for element in _list_parameter_items(name, value)
+            )
         else:
             is_number = name in _NUMBERS and isinstance(value, str) and _NUMBER.fullmatch(value)
             shaped[name] = int(value) if is_number else _to_json_shape(value)
     return shaped
 
 
-def _elements(name: str, tree: Json | str) -> list[Json | str]:
+def _list_parameter_items(name: str, tree: Json | str) -> list[Json | str]:
     """Return the items of a list parameter, in the order of their numbers.
 
     SQS numbers them as "Name.1", and SNS as "Name.member.1" or "Name.entry.1". A single item may have no number.
@@ -143,7 +145,7 @@ def _elements(name: str, tree: Json | str) -> list[Json | str]:
     return [tree[position] for _, position in numbered] or [tree]
 
 
-def _entry(name: str, element: Json | str) -> tuple[str, Any]:
+def _parse_map_entry(name: str, element: Json | str) -> tuple[str, Any]:
     if isinstance(element, dict):
         key = element.get("Name", element.get("Key", element.get("key")))
         if isinstance(key, str):
@@ -160,17 +162,17 @@ def _malformed_query_error(problem: str) -> SqsError:
 
 def render_result(service: Service, action: str, result: Json, request_id: str) -> bytes:
     content = _render_for_sns(result) if service is SNS else _render_for_sqs(action, result)
-    metadata = _element("ResponseMetadata", _element("RequestId", request_id))
-    return _document(service, f"{action}Response", _element(f"{action}Result", content) + metadata)
+    metadata = _xml_element("ResponseMetadata", _xml_element("RequestId", request_id))
+    return _xml_document(service, f"{action}Response", _xml_element(f"{action}Result", content) + metadata)
 
 
 def render_error(service: Service, sqs_error: SqsError, request_id: str) -> bytes:
     code = sqs_error.name if service is SNS else sqs_error.code
     details = {"Type": "Sender" if sqs_error.status < 500 else "Receiver", "Code": code, "Message": sqs_error.text}
-    return _document(service, "ErrorResponse", _render_for_sns({"Error": details, "RequestId": request_id}))
+    return _xml_document(service, "ErrorResponse", _render_for_sns({"Error": details, "RequestId": request_id}))
 
 
-def _document(service: Service, name: str, content: str) -> bytes:
+def _xml_document(service: Service, name: str, content: str) -> bytes:
     return f'<?xml version="1.0" encoding="UTF-8"?><{name} xmlns="{service.namespace}">{content}</{name}>'.encode()
 
 
@@ -183,27 +185,29 @@ def _render_for_sqs(action: str, value: Any) -> str:
         if name in _PAIRS:
             entry, key = _PAIRS[name]
             parts += (
-                _element(entry, _render_for_sqs(action, {key: entry_name, "Value": inner[entry_name]}))
+                _xml_element(entry, _render_for_sqs(action, {key: entry_name, "Value": inner[entry_name]}))
                 for entry_name in inner
             )
         elif name in _ELEMENTS:
-            parts += (_element(_ELEMENTS[name].format(action), _render_for_sqs(action, item)) for item in inner)
+            parts += (_xml_element(_ELEMENTS[name].format(action), _render_for_sqs(action, item)) for item in inner)
         else:
-            parts.append(_element(name, _render_for_sqs(action, inner)))
+            parts.append(_xml_element(name, _render_for_sqs(action, inner)))
     return "".join(parts)
 
 
 def _render_for_sns(value: Any, name: str = "") -> str:
     if isinstance(value, list):
-        return "".join(_element("member", _render_for_sns(item)) for item in value)
+        return "".join(_xml_element("member", _render_for_sns(item)) for item in value)
     if name == "Attributes":
-        return "".join(_element("entry", _render_for_sns({"key": key, "value": item})) for key, item in value.items())
+        return "".join(
+            _xml_element("entry", _render_for_sns({"key": key, "value": item})) for key, item in value.items()
+        )
     if isinstance(value, Mapping):
-        return "".join(_element(field, _render_for_sns(item, field)) for field, item in value.items())
+        return "".join(_xml_element(field, _render_for_sns(item, field)) for field, item in value.items())
     return _escape_text(value)
 
 
-def _element(name: str, content: str) -> str:
+def _xml_element(name: str, content: str) -> str:
     """Render an element. `name` is not escaped, and must never come from a client."""
     return f"<{name}>{content}</{name}>"
 

@@ -17,11 +17,11 @@ from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.sqs import attributes, request_parameters
-from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, queue_in
+from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, find_queue
 from raftmq.protocols.sqs.errors import SqsError, invalid_parameter_error, missing_parameter_error
 from raftmq.protocols.sqs.request_parameters import Json
-from raftmq.protocols.sqs.session import SqsSession, only_group
-from raftmq.protocols.sqs.stored_attributes import Label, label_of
+from raftmq.protocols.sqs.session import SqsSession, single_partition_raft_group
+from raftmq.protocols.sqs.stored_attributes import Label, parse_label
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, queue_pb2
 
@@ -36,7 +36,7 @@ def _now_s(session: SqsSession) -> int:
     return session.context.view.local_partitions.wall_ms() // 1000
 
 
-def _version(session: SqsSession) -> int:
+def _cluster_version(session: SqsSession) -> int:
     return session.context.cluster.image.cluster_version
 
 
@@ -57,16 +57,16 @@ async def create_queue(session: SqsSession, params: Json) -> Json:
     if topic is None:
         attributes.check_name(name)
         with suppress(AlreadyExists):
-            await _create(session, name, given, tags)
+            await _create_queue_topic(session, name, given, tags)
             return {"QueueUrl": session.url(name)}
         await session.catch_up()
         if (topic := session.context.cluster.image.topics.get(name)) is None:
             raise NotReady("this node has not yet received the queue's metadata from the controller")
-    if (queue := queue_in(session.context.cluster.image, name)) is None:
-        await _adopt(session, topic, given, tags)
+    if (queue := find_queue(session.context.cluster.image, name)) is None:
+        await _adopt_topic_as_queue(session, topic, given, tags)
     else:
-        _require_same(session, queue, given)
-        await _wait_until_started(session, name, queue.settings)
+        _require_same_attributes(session, queue, given)
+        await _wait_for_start_offsets(session, name, queue.settings)
     return {"QueueUrl": session.url(name)}
 
 
@@ -76,8 +76,8 @@ def _initial_settings(
     """Translate a new SQS queue's attributes and tags to its raftmq queue settings and its stored SQS metadata."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.apply_attributes(defaults, label, given, _version(session))
-    _check_dead_letters(session, name, settings)
+    settings, label = attributes.apply_attributes(defaults, label, given, _cluster_version(session))
+    _check_dead_letter_target(session, name, settings)
     return settings, label
 
 
@@ -85,7 +85,9 @@ def _is_fifo(given: Mapping[str, str]) -> bool:
     return given.get("FifoQueue", "").lower() == "true"
 
 
-async def _create(session: SqsSession, name: str, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
+async def _create_queue_topic(
+    session: SqsSession, name: str, given: Mapping[str, str], tags: Mapping[str, str]
+) -> None:
     """Create an SQS queue as a topic with one partition, whose leader is this node.
 
     An SQS client uses one endpoint, so nothing has to be forwarded. `despite_absent_nodes` is for a controller that
@@ -97,7 +99,7 @@ async def _create(session: SqsSession, name: str, given: Mapping[str, str], tags
             f"A queue name must end with {FIFO_SUFFIX} if and only if the queue is a FIFO queue.",
         )
     settings, label = _initial_settings(
-        session, name, given, tags, attributes.first_settings(is_fifo=_is_fifo(given), is_own=True)
+        session, name, given, tags, attributes.default_queue_settings(is_fifo=_is_fifo(given), is_own=True)
     )
     request = admin_pb2.CreateTopicRequest(
         name=name,
@@ -114,18 +116,24 @@ async def _create(session: SqsSession, name: str, given: Mapping[str, str], tags
     await session.call(rpc_methods.CREATE_TOPIC, request, retry=True)
 
 
-async def _adopt(session: SqsSession, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]) -> None:
+async def _adopt_topic_as_queue(
+    session: SqsSession, topic: TopicRecord, given: Mapping[str, str], tags: Mapping[str, str]
+) -> None:
     """Turn an existing topic into an SQS queue.
 
     The group is created last, so no client sees an incomplete queue. Of two concurrent attempts, one gets a retriable
     error.
     """
     image = session.context.cluster.image
-    defaults = attributes.first_settings(is_fifo=_is_fifo(given), is_own=False)
+    defaults = attributes.default_queue_settings(is_fifo=_is_fifo(given), is_own=False)
     settings, label = _initial_settings(
-        session, topic.name, given, tags, cross_protocol_queues.joining_settings(image, topic, GROUP, defaults)
+        session,
+        topic.name,
+        given,
+        tags,
+        cross_protocol_queues.settings_for_existing_topic(image, topic, GROUP, defaults),
     )
-    before = label_of(topic.settings.sqs_settings)
+    before = parse_label(topic.settings.sqs_settings)
     label = label.model_copy(update={"is_own": before.is_own, "was_deleted": before.was_deleted})
     group = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
     session.authorize(rpc_methods.SET_GROUP, group)
@@ -145,15 +153,15 @@ async def _adopt(session: SqsSession, topic: TopicRecord, given: Mapping[str, st
             f"A topic with this name already exists. To use it as a FIFO queue, enable deduplication by setting "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
-    if "DeduplicationScope" in label.texts and _version(session) >= DUE_TIMES:
+    if "DeduplicationScope" in label.texts and _cluster_version(session) >= DUE_TIMES:
         label = label.model_copy(update={"partitions": len(topic.partitions)})
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc_methods.ALTER_TOPIC, alter, retry=True)
     await session.call(rpc_methods.SET_GROUP, group, retry=True)
-    await _wait_until_started(session, topic.name, settings)
+    await _wait_for_start_offsets(session, topic.name, settings)
 
 
-async def _wait_until_started(session: SqsSession, name: str, settings: QueueSettings) -> None:
+async def _wait_for_start_offsets(session: SqsSession, name: str, settings: QueueSettings) -> None:
     """If a new queue skips its topic's existing messages, wait until every partition has recorded the offset at which
     the queue starts.
 
@@ -166,7 +174,7 @@ async def _wait_until_started(session: SqsSession, name: str, settings: QueueSet
         )
 
 
-def _require_same(session: SqsSession, queue: Queue, given: Mapping[str, str]) -> None:
+def _require_same_attributes(session: SqsSession, queue: Queue, given: Mapping[str, str]) -> None:
     present = attributes.describe(queue.settings, queue.label, session.arn)
     wanted = attributes.describe(*attributes.apply_attributes(queue.settings, queue.label, given), session.arn)
     for name in sorted({*present, *wanted}):
@@ -175,16 +183,16 @@ def _require_same(session: SqsSession, queue: Queue, given: Mapping[str, str]) -
             raise SqsError("QueueNameExists", problem)
 
 
-def _check_dead_letters(session: SqsSession, name: str, settings: QueueSettings) -> None:
+def _check_dead_letter_target(session: SqsSession, name: str, settings: QueueSettings) -> None:
     if not (wanted := settings.dead_letter_topic):
         return
     is_seen = session.may_see(Resource.TOPIC, wanted)
-    target = queue_in(session.context.cluster.image, wanted) if is_seen else None
+    target = find_queue(session.context.cluster.image, wanted) if is_seen else None
     if target is None:
         reason = "Dead letter target does not exist."
     elif target.is_fifo != settings.ordered_by_key:
         reason = "Dead-letter queue must be same type of queue as the source."
-    elif not attributes.takes_dead_letters(target, name):
+    elif not attributes.is_redrive_source_allowed(target, name):
         reason = "The RedriveAllowPolicy of the dead letter target does not allow this queue."
     else:
         return
@@ -207,9 +215,9 @@ async def purge_queue(session: SqsSession, params: Json) -> Json:
     """
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
-    request.forget_record_ids = queue.is_fifo and _version(session) >= DUE_TIMES
+    request.forget_record_ids = queue.is_fifo and _cluster_version(session) >= DUE_TIMES
     for partition in (
-        await session.call(rpc_methods.SEEK_GROUP, request, group=only_group(queue), retry=True)
+        await session.call(rpc_methods.SEEK_GROUP, request, group=single_partition_raft_group(queue), retry=True)
     ).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
@@ -233,17 +241,19 @@ async def list_queues(session: SqsSession, params: Json) -> Json:
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of queues from the controller")
-    page = _page(
+    page = _queue_urls_page(
         session, params, (name for name, _ in _describable_queues(session) if name.startswith(prefix)), "QueueUrls"
     )
     return page if page["QueueUrls"] else {}
 
 
 async def list_dead_letter_source_queues(session: SqsSession, params: Json) -> Json:
-    return _page(session, params, sources_of(session, await session.queue(params, fresh=True)), "queueUrls")
+    return _queue_urls_page(
+        session, params, dead_letter_sources(session, await session.queue(params, fresh=True)), "queueUrls"
+    )
 
 
-def sources_of(session: SqsSession, queue: Queue) -> list[str]:
+def dead_letter_sources(session: SqsSession, queue: Queue) -> list[str]:
     """Return the queues that use `queue` as their dead-letter queue."""
     return [name for name, settings in _describable_queues(session) if settings.dead_letter_topic == queue.name]
 
@@ -260,7 +270,7 @@ def _describable_queues(session: SqsSession) -> list[tuple[str, QueueSettings]]:
     ]
 
 
-def _page(session: SqsSession, params: Json, names: Iterable[str], field: str) -> Json:
+def _queue_urls_page(session: SqsSession, params: Json, names: Iterable[str], field: str) -> Json:
     """Return one page of queue URLs for a list operation.
 
     The token is the last name of the previous page, and as in SQS it is returned only with MaxResults.
@@ -283,10 +293,14 @@ def _page(session: SqsSession, params: Json, names: Iterable[str], field: str) -
 # -- attributes and tags -----------------------------------------------------------------------------------------------
 
 
-async def counts_of(session: SqsSession, queue: Queue) -> list[queue_pb2.QueueCounts]:
+async def fetch_partition_counts(session: SqsSession, queue: Queue) -> list[queue_pb2.QueueCounts]:
     request = queue_pb2.DescribeGroupRequest(topic=queue.name, group=GROUP)
     return list(
-        (await session.call(rpc_methods.DESCRIBE_GROUP, request, group=only_group(queue), retry=True)).partitions
+        (
+            await session.call(
+                rpc_methods.DESCRIBE_GROUP, request, group=single_partition_raft_group(queue), retry=True
+            )
+        ).partitions
     )
 
 
@@ -319,7 +333,7 @@ async def get_queue_attributes(session: SqsSession, params: Json) -> Json:
     values["CreatedTimestamp"] = str(queue.label.created_s)
     values["LastModifiedTimestamp"] = str(queue.label.modified_s)
     if not wanted.isdisjoint(("All", *COUNTS)):
-        counts = await counts_of(session, queue)
+        counts = await fetch_partition_counts(session, queue)
         numbers = (
             count_visible(counts),
             _count_not_visible(counts, queue),
@@ -345,34 +359,36 @@ async def set_queue_attributes(session: SqsSession, params: Json) -> Json:
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
     attributes.check_topic_limits(queue.topic, queue.settings, given)
     had_dead_letters = bool(queue.settings.dead_letter_topic)
-    changed = partial(attributes.apply_attributes, given=given, cluster_version=_version(session))
+    changed = partial(attributes.apply_attributes, given=given, cluster_version=_cluster_version(session))
     while (settings := changed(queue.settings, queue.label)[0]) != queue.settings:
         is_resumed = settings.deliveries_max and queue.label.suspended_receives
         if is_resumed or settings.dead_letter_topic != queue.settings.dead_letter_topic:
-            _check_dead_letters(session, queue.name, settings)
+            _check_dead_letter_target(session, queue.name, settings)
         try:
-            await _set_group(session, queue, settings)
+            await _update_queue_settings(session, queue, settings)
             break
         except UnexpectedVersion:
             queue = await session.reload_queue(queue)
     modified = {"modified_s": _now_s(session)}
-    await session.relabel(queue, lambda label: changed(settings, label)[1].model_copy(update=modified))
+    await session.update_queue_metadata(queue, lambda label: changed(settings, label)[1].model_copy(update=modified))
     await session.catch_up()
     if had_dead_letters and not settings.dead_letter_topic:
-        await _return_dead_letters(session, queue)
+        await _requeue_pending_dead_letters(session, queue)
     return {}
 
 
-async def _return_dead_letters(session: SqsSession, queue: Queue) -> None:
+async def _requeue_pending_dead_letters(session: SqsSession, queue: Queue) -> None:
     """Redeliver the messages that were waiting to move to a dead-letter queue when the redrive policy was removed."""
     request = queue_pb2.RedriveRequest(topic=queue.name, group=GROUP, max_messages=REDRIVE_MAX)
     request.filter.reason = "TOO_MANY_DELIVERIES"
-    for partition in (await session.call(rpc_methods.REDRIVE, request, group=only_group(queue), retry=True)).partitions:
+    for partition in (
+        await session.call(rpc_methods.REDRIVE, request, group=single_partition_raft_group(queue), retry=True)
+    ).partitions:
         if partition.HasField("error"):
             raise grpc_status.from_message(partition.error)
 
 
-async def _set_group(session: SqsSession, queue: Queue, settings: QueueSettings) -> None:
+async def _update_queue_settings(session: SqsSession, queue: Queue, settings: QueueSettings) -> None:
     request = queue_pb2.SetGroupRequest(
         topic=queue.name, group=GROUP, settings=settings_to_proto(settings), expected_version=queue.group.version
     )
@@ -395,7 +411,7 @@ async def tag_queue(session: SqsSession, params: Json) -> Json:
     tags = request_parameters.text_mapping(params, "Tags")
     if not tags:
         raise missing_parameter_error("Tags")
-    await session.relabel(queue, lambda label: attributes.with_tags(label, label.tags | tags, queue.name))
+    await session.update_queue_metadata(queue, lambda label: attributes.with_tags(label, label.tags | tags, queue.name))
     return {}
 
 
@@ -403,10 +419,10 @@ async def untag_queue(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params, fresh=True)
     keys = set(request_parameters.texts(params, "TagKeys"))
     if not keys:
-        raise attributes.bad_tag_keys()
+        raise attributes.invalid_tag_keys_error()
 
     def without(label: Label) -> Label:
         return label.model_copy(update={"tags": {key: value for key, value in label.tags.items() if key not in keys}})
 
-    await session.relabel(queue, without)
+    await session.update_queue_metadata(queue, without)
     return {}

@@ -16,10 +16,10 @@ from typing import Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
-from raftmq.node.broker.queues.receive import BYTES_MAX, partition_of, release_unused
+from raftmq.node.broker.queues.receive import BYTES_MAX, partition_of_token, release_undelivered_messages
 from raftmq.protocols.client_context import CALL_MS, RETRY_PAUSE_S
 from raftmq.protocols.sqs import record_mapping, request_parameters
-from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, lease_ms_of
+from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, visibility_to_lease_ms
 from raftmq.protocols.sqs.errors import (
     SqsError,
     format_value,
@@ -28,7 +28,7 @@ from raftmq.protocols.sqs.errors import (
     to_sqs_error,
 )
 from raftmq.protocols.sqs.request_parameters import ENTRIES_MAX, Json
-from raftmq.protocols.sqs.session import SqsSession, only_group
+from raftmq.protocols.sqs.session import SqsSession, single_partition_raft_group
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import WAIT_S_MAX
 from raftmq.v1 import queue_pb2
@@ -57,30 +57,30 @@ async def receive_message(session: SqsSession, params: Json) -> Json:
     request = queue_pb2.ReceiveRequest(
         topic=queue.name, group=GROUP, max_messages=count, max_bytes=BYTES_MAX, worker=worker, only_existing_group=True
     )
-    request.lease.FromMilliseconds(lease_ms_of(visibility_s))
+    request.lease.FromMilliseconds(visibility_to_lease_ms(visibility_s))
     if queue.is_fifo:
         request.key_run_max = count
     attempt = request_parameters.text(params, "ReceiveRequestAttemptId") if queue.is_fifo else ""
-    if only_group(queue) is None:
+    if single_partition_raft_group(queue) is None:
         request.fill = True
     else:
         named = sha256(f"{session.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
         request.partition, request.attempt_id, request.reuse_attempt_id = 0, named.hex(), bool(attempt)
-    received = await _poll(session, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)
+    received = await _long_poll(session, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)
     if not (messages := received.messages):
         return {}
     # The client's disconnect can arrive together with the messages, before aiohttp has cancelled this handler.
     if not attempt and session.activity is not None and session.activity.is_closing():
-        release_unused(session.context.calls, request, received)
+        release_undelivered_messages(session.context.calls, request, received)
         return {}
     if not visibility_s:
         with suppress(RaftmqError):  # on failure, they reappear when the shortest lease expires
-            await _change_visibility(session, queue, [message.token for message in messages], 0)
+            await _extend_leases(session, queue, [message.token for message in messages], 0)
     session.context.messages["received"] += len(messages)
     return {"Messages": [formatter.format(message) for message in messages]}
 
 
-async def _poll(
+async def _long_poll(
     session: SqsSession, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
 ) -> queue_pb2.ReceiveResponse:
     """Receive messages with long polling, waiting up to `wait_s` seconds for the first one.
@@ -112,7 +112,7 @@ def _release_messages(context: SqsContext, queue: Queue, request: queue_pb2.Rece
     The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
     """
     if context.calls.quotas.active or not context.view.replicas.leads(queue.topic.partitions[0].group):
-        release_unused(context.calls, request, None)
+        release_undelivered_messages(context.calls, request, None)
 
 
 async def _receive(
@@ -125,7 +125,9 @@ async def _receive(
     while True:
         request.max_wait.FromMilliseconds(wait_ms)
         try:
-            return await session.call(rpc_methods.RECEIVE, request, wait_ms + CALL_MS, group=only_group(queue))
+            return await session.call(
+                rpc_methods.RECEIVE, request, wait_ms + CALL_MS, group=single_partition_raft_group(queue)
+            )
         except QueuePaused:
             if not wait_ms:
                 return _NOTHING
@@ -144,10 +146,12 @@ class MessageFormatter:
         self._session = session
         self._seals = session.seals
         self._is_fifo = queue.is_fifo
-        self._group = queue.group.id.to_bytes(_GROUP_BYTES, "big")
-        self._origin = record_mapping.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
-        self._selection = record_mapping.Selection(request_parameters.texts(params, "MessageAttributeNames"))
-        self._system = {
+        self._group_id_bytes = queue.group.id.to_bytes(_GROUP_BYTES, "big")
+        self._topic_identity = record_mapping.topic_identity(session.context.cluster.cluster_id, queue.topic.topic_id)
+        self._attribute_selector = record_mapping.AttributeSelector(
+            request_parameters.texts(params, "MessageAttributeNames")
+        )
+        self._system_attribute_names = {
             *request_parameters.texts(params, "AttributeNames"),
             *request_parameters.texts(params, "MessageSystemAttributeNames"),
         }
@@ -161,18 +165,21 @@ class MessageFormatter:
         headers = record_mapping.system_headers(record, self._seals, message.append_time_ms)
         body, attributes = record_mapping.to_sqs_body(record)
         place = (message.partition, message.offset)
-        is_restored = self._session.is_restored(message.append_time_ms)
+        is_restored = self._session.is_record_from_backup(message.append_time_ms)
         result: Json = {
-            "MessageId": record_mapping.message_id(record, headers, self._origin, *place, is_restored=is_restored),
-            "ReceiptHandle": b2a_base64(self._group + message.token, newline=False).decode(),
-            "MD5OfBody": record_mapping.digest(body.encode()),
+            "MessageId": record_mapping.message_id(
+                record, headers, self._topic_identity, *place, is_restored=is_restored
+            ),
+            "ReceiptHandle": b2a_base64(self._group_id_bytes + message.token, newline=False).decode(),
+            "MD5OfBody": record_mapping.md5_hex(body.encode()),
             "Body": body,
         }
-        if self._system and (system := self._system_attributes(message, headers)):
+        if self._system_attribute_names and (system := self._system_attributes(message, headers)):
             result["Attributes"] = system
-        if self._selection:
+        if self._attribute_selector:
             attributes = (
-                self._selection.select(record_mapping.to_sqs_attributes(record, headers, attributes)) | attributes
+                self._attribute_selector.select(record_mapping.to_sqs_attributes(record, headers, attributes))
+                | attributes
             )
         if attributes:
             result["MessageAttributes"] = record_mapping.attributes_as_json(attributes)
@@ -180,39 +187,43 @@ class MessageFormatter:
         return result
 
     def _system_attributes(self, message: queue_pb2.QueueMessage, headers: dict[str, bytes]) -> dict[str, str]:
-        source = record_mapping.text_of(headers.get(record_mapping.SOURCE))
+        source = record_mapping.decode_sqs_text(headers.get(record_mapping.SOURCE))
         first_ms = message.first_delivery_time_ms or self._session.context.view.local_partitions.wall_ms()
         attributes = {
-            "SenderId": record_mapping.text_of(headers.get(record_mapping.SENDER)) or ACCOUNT,
+            "SenderId": record_mapping.decode_sqs_text(headers.get(record_mapping.SENDER)) or ACCOUNT,
             "SentTimestamp": str(message.record.source_append_time_ms or message.append_time_ms),
             "ApproximateReceiveCount": str(message.attempt),
             "ApproximateFirstReceiveTimestamp": str(first_ms),
             "MessageGroupId": record_mapping.group_id(message.record, is_fifo=self._is_fifo),
-            "MessageDeduplicationId": record_mapping.text_of(headers.get(record_mapping.DEDUPLICATION_ID)),
+            "MessageDeduplicationId": record_mapping.decode_sqs_text(headers.get(record_mapping.DEDUPLICATION_ID)),
             "SequenceNumber": record_mapping.sequence_number(message.offset) if self._is_fifo else None,
-            "AWSTraceHeader": record_mapping.text_of(headers.get(record_mapping.TRACE)),
+            "AWSTraceHeader": record_mapping.decode_sqs_text(headers.get(record_mapping.TRACE)),
             "DeadLetterQueueSourceArn": source and self._session.arn(source),
         }
-        has_all = "All" in self._system
-        return {name: value for name, value in attributes.items() if value and (has_all or name in self._system)}
+        has_all = "All" in self._system_attribute_names
+        return {
+            name: value
+            for name, value in attributes.items()
+            if value and (has_all or name in self._system_attribute_names)
+        }
 
 
 # -- handles -----------------------------------------------------------------------------------------------------------
 
 
-def _tokens(queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[bytes | SqsError]:
+def _parse_receipt_handles(queue: Queue, entries: Sequence[Json], *, is_batch: bool) -> list[bytes | SqsError]:
     group = queue.group.id.to_bytes(_GROUP_BYTES, "big")
-    return [_token(queue, group, entry.get("ReceiptHandle"), is_batch=is_batch) for entry in entries]
+    return [_parse_receipt_handle(queue, group, entry.get("ReceiptHandle"), is_batch=is_batch) for entry in entries]
 
 
-def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> bytes | SqsError:
+def _parse_receipt_handle(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> bytes | SqsError:
     if not handle:
         return missing_parameter_error("ReceiptHandle")
     if isinstance(handle, str) and len(handle) <= _HANDLE_MAX:
         try:
             data = a2b_base64(handle, strict_mode=True)
             token = data[_GROUP_BYTES:]
-            if data.startswith(group) and partition_of(token, 0) < len(queue.topic.partitions):
+            if data.startswith(group) and partition_of_token(token, 0) < len(queue.topic.partitions):
                 return token
         except (ValueError, InvalidArgument):
             pass
@@ -220,7 +231,7 @@ def _token(queue: Queue, group: bytes, handle: object, *, is_batch: bool) -> byt
     return SqsError("ReceiptHandleIsInvalid", f"The input receipt handle {problem}.")
 
 
-def _failures(response: Any) -> dict[int, RaftmqError]:
+def _errors_by_position(response: Any) -> dict[int, RaftmqError]:
     return {failure.position: grpc_status.from_message(failure.error) for failure in response.failures}
 
 
@@ -229,17 +240,17 @@ def _failures(response: Any) -> dict[int, RaftmqError]:
 
 async def delete_message(session: SqsSession, params: Json) -> Json:
     return request_parameters.unwrap_single(
-        await _delete(session, await session.queue(params), [params], is_batch=False)
+        await _delete_entries(session, await session.queue(params), [params], is_batch=False)
     )
 
 
 async def delete_message_batch(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "DeleteMessageBatch")
-    return request_parameters.results(entries, await _delete(session, queue, entries, is_batch=True))
+    return request_parameters.results(entries, await _delete_entries(session, queue, entries, is_batch=True))
 
 
-async def _delete(
+async def _delete_entries(
     session: SqsSession, queue: Queue, entries: Sequence[Json], *, is_batch: bool
 ) -> list[Json | SqsError]:
     """Delete the messages that the receipt handles identify.
@@ -247,13 +258,15 @@ async def _delete(
     A handle is stale once its message has been delivered again and is still in flight. As in SQS, only a FIFO queue
     reports that. In a standard queue the request succeeds, and the message remains.
     """
-    tokens = _tokens(queue, entries, is_batch=is_batch)
+    tokens = _parse_receipt_handles(queue, entries, is_batch=is_batch)
     outcomes: list[Json | SqsError] = [token if isinstance(token, SqsError) else {} for token in tokens]
     good = {position: token for position, token in enumerate(tokens) if isinstance(token, bytes)}
     if not good:
         return outcomes
     request = queue_pb2.AckRequest(topic=queue.name, group=GROUP, tokens=good.values())
-    failures = _failures(await session.call(rpc_methods.ACK, request, group=only_group(queue), retry=True))
+    failures = _errors_by_position(
+        await session.call(rpc_methods.ACK, request, group=single_partition_raft_group(queue), retry=True)
+    )
     positions = list(good)
     session.context.messages["deleted"] += len(good) - len(failures)
     for number, error in failures.items():
@@ -273,17 +286,17 @@ async def _delete(
 
 async def change_message_visibility(session: SqsSession, params: Json) -> Json:
     return request_parameters.unwrap_single(
-        await _change(session, await session.queue(params), [params], is_batch=False)
+        await _change_entries_visibility(session, await session.queue(params), [params], is_batch=False)
     )
 
 
 async def change_message_visibility_batch(session: SqsSession, params: Json) -> Json:
     queue = await session.queue(params)
     entries = request_parameters.entries(params, "ChangeMessageVisibilityBatch")
-    return request_parameters.results(entries, await _change(session, queue, entries, is_batch=True))
+    return request_parameters.results(entries, await _change_entries_visibility(session, queue, entries, is_batch=True))
 
 
-async def _change(
+async def _change_entries_visibility(
     session: SqsSession, queue: Queue, entries: Sequence[Json], *, is_batch: bool
 ) -> list[Json | SqsError]:
     """Change visibility timeouts, with one broker call for each distinct timeout.
@@ -293,7 +306,7 @@ async def _change(
     """
     outcomes: list[Json | SqsError] = [{} for _ in entries]
     by_time: dict[int, dict[int, bytes]] = {}
-    for position, token in enumerate(_tokens(queue, entries, is_batch=is_batch)):
+    for position, token in enumerate(_parse_receipt_handles(queue, entries, is_batch=is_batch)):
         try:
             if (
                 seconds := request_parameters.number(entries[position], "VisibilityTimeout", 0, VISIBILITY_S_MAX, None)
@@ -306,7 +319,7 @@ async def _change(
             outcomes[position] = sqs_error
     for seconds, tokens in by_time.items():
         positions = list(tokens)
-        for number, error in (await _change_visibility(session, queue, list(tokens.values()), seconds)).items():
+        for number, error in (await _extend_leases(session, queue, list(tokens.values()), seconds)).items():
             position = positions[number]
             if not isinstance(error, LeaseExpired):
                 outcomes[position] = to_sqs_error(error)
@@ -316,9 +329,11 @@ async def _change(
     return outcomes
 
 
-async def _change_visibility(
+async def _extend_leases(
     session: SqsSession, queue: Queue, tokens: Sequence[bytes], seconds: int
 ) -> dict[int, RaftmqError]:
     request = queue_pb2.ExtendRequest(topic=queue.name, group=GROUP, tokens=tokens, alone=True)
     request.lease.FromSeconds(seconds)
-    return _failures(await session.call(rpc_methods.EXTEND, request, group=only_group(queue), retry=True))
+    return _errors_by_position(
+        await session.call(rpc_methods.EXTEND, request, group=single_partition_raft_group(queue), retry=True)
+    )

@@ -19,7 +19,13 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5, sha256
 
 from raftmq.core.records.batch import HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX
-from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, SEAL_HEADERS, SQS_SEAL, Seals, is_altered_copy
+from raftmq.core.records.header_signatures import (
+    DEAD_LETTER_SEAL,
+    SEAL_HEADERS,
+    SQS_SEAL,
+    HeaderSigner,
+    is_altered_copy,
+)
 from raftmq.core.records.headers import (
     AMQP_PROPERTIES,
     DEAD_LETTER_PREFIX,
@@ -28,9 +34,9 @@ from raftmq.core.records.headers import (
     ROUTING_KEY,
     SQS_ID,
     TOMBSTONE,
-    describe_headers,
     headers_of,
     last_by_name,
+    pack_headers_as_json,
     split_long_value,
 )
 from raftmq.protocols.sqs import request_parameters
@@ -71,7 +77,7 @@ _GROUP_ID_MAX = 128
 # -- sending -----------------------------------------------------------------------------------------------------------
 
 
-def body_of(params: Json) -> bytes:
+def parse_body(params: Json) -> bytes:
     """Return the message body. Raise SqsError if it is missing or has forbidden characters."""
     body = params.get("MessageBody")
     if not body or not isinstance(body, str):
@@ -81,7 +87,7 @@ def body_of(params: Json) -> bytes:
     return body.encode()
 
 
-def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
+def parse_attributes(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
     """Return the message attributes. Raise SqsError if they are invalid."""
     given = request_parameters.mapping(params, "MessageAttributes")
     if len(given) > count_max:
@@ -98,13 +104,13 @@ def attributes_of(params: Json, count_max: int = ATTRIBUTES_MAX) -> Attributes:
             raise _invalid_value_error(
                 f"The message attribute name '{name}' is reserved, or has a leading, trailing or repeated period."
             )
-    return {name: _attribute(name, request_parameters.mapping(given, name)) for name in given}
+    return {name: _parse_attribute(name, request_parameters.mapping(given, name)) for name in given}
 
 
-def trace_of(params: Json) -> Attributes:
+def parse_trace_attribute(params: Json) -> Attributes:
     """Return the system attributes, of which AWSTraceHeader is the only one. Raise SqsError if they are invalid."""
     given = request_parameters.mapping(params, "MessageSystemAttributes")
-    attributes = {name: _attribute(name, request_parameters.mapping(given, name)) for name in given}
+    attributes = {name: _parse_attribute(name, request_parameters.mapping(given, name)) for name in given}
     if any(
         name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX
         for name, (kind, value) in attributes.items()
@@ -115,7 +121,7 @@ def trace_of(params: Json) -> Attributes:
     return attributes
 
 
-def _attribute(name: str, given: Json) -> tuple[str, bytes]:
+def _parse_attribute(name: str, given: Json) -> tuple[str, bytes]:
     kind = request_parameters.text(given, "DataType")
     about = f"The message attribute '{format_value(name)}'"
     if not _TYPE.fullmatch(kind):
@@ -142,12 +148,12 @@ def _invalid_value_error(problem: str) -> SqsError:
     return SqsError("InvalidParameterValue", problem)
 
 
-def size_of(attributes: Attributes) -> int:
+def attributes_size(attributes: Attributes) -> int:
     """Return how many bytes the attributes add to the size of a message."""
     return sum(len(name.encode()) + len(kind) + len(value) for name, (kind, value) in attributes.items())
 
 
-def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
+def add_attributes_as_headers(record: types_pb2.Record, attributes: Attributes) -> None:
     """Add SQS message attributes to a record as headers.
 
     A value that is too long for one header is split over several with the same name.
@@ -169,7 +175,7 @@ def _add_header(record: types_pb2.Record, name: str, value: bytes) -> None:
 # -- digests and ids ---------------------------------------------------------------------------------------------------
 
 
-def digest(data: bytes) -> str:
+def md5_hex(data: bytes) -> str:
     return md5(data, usedforsecurity=False).hexdigest()
 
 
@@ -183,7 +189,7 @@ def attributes_digest(attributes: Attributes) -> str:
             b"\2" if kind[0] == "B" else b"\1",
             _length_prefixed(value),
         ]
-    return digest(b"".join(parts))
+    return md5_hex(b"".join(parts))
 
 
 def _length_prefixed(data: bytes) -> bytes:
@@ -200,7 +206,7 @@ def new_id() -> str:
     return as_uuid(os.urandom(16).hex())
 
 
-def origin_of(cluster_id: str, topic_id: int) -> bytes:
+def topic_identity(cluster_id: str, topic_id: int) -> bytes:
     """Return an identity for a topic that is unique across clusters and over time."""
     return blake2b(f"{cluster_id}/{topic_id}".encode(), digest_size=8).hexdigest().encode()
 
@@ -211,17 +217,17 @@ def message_id_at(origin: bytes, partition: int, offset: int) -> str:
     FIFO queues use this: the sender of a duplicate must get the id of the original, of which only the offset is
     remembered.
     """
-    return _id_at(origin, b"%d" % partition, b"%d" % offset)
+    return _hash_to_uuid(origin, b"%d" % partition, b"%d" % offset)
 
 
-def _id_at(*place: bytes) -> str:
+def _hash_to_uuid(*place: bytes) -> str:
     return as_uuid(blake2b(b"/".join(place), digest_size=16).hexdigest())
 
 
 # -- receiving ---------------------------------------------------------------------------------------------------------
 
 
-def text_of(value: bytes | None) -> str | None:
+def decode_sqs_text(value: bytes | None) -> str | None:
     """Decode `value`, or return None if it is not text that SQS can carry."""
     try:
         text = None if value is None else value.decode()
@@ -236,7 +242,7 @@ def to_sqs_body(record: types_pb2.Record) -> tuple[str, Attributes]:
     """
     if not record.HasField("value"):
         return "", {TOMBSTONE: ("String", b"true")}
-    if (text := text_of(record.value)) is not None:
+    if (text := decode_sqs_text(record.value)) is not None:
         return text, {}
     return base64.b64encode(record.value).decode(), {ENCODING: ("String", b"base64")}
 
@@ -245,13 +251,13 @@ def group_id(record: types_pb2.Record, *, is_fifo: bool) -> str | None:
     """Return a record's MessageGroupId. Every message of a FIFO queue has one, because client libraries rely on it."""
     if not record.HasField("key"):
         return NO_KEY_GROUP if is_fifo else None
-    if text := text_of(record.key):
+    if text := decode_sqs_text(record.key):
         return text
     encoded = "base64:" + base64.b64encode(record.key).decode()
     return encoded if len(encoded) <= _GROUP_ID_MAX else "sha256:" + sha256(record.key).hexdigest()
 
 
-def system_headers(record: types_pb2.Record, seals: Seals, append_time_ms: int) -> dict[str, bytes]:
+def system_headers(record: types_pb2.Record, seals: HeaderSigner, append_time_ms: int) -> dict[str, bytes]:
     """Return the record headers that hold SQS system attributes. Those that only the broker may write are omitted
     unless the record has a valid broker signature, and those that identify a message also if they were copied from
     another one.
@@ -286,12 +292,12 @@ def message_id(
 
     `headers` is the result of ``system_headers``.
     """
-    if stored_id := text_of(headers.get(ID)):
+    if stored_id := decode_sqs_text(headers.get(ID)):
         return stored_id
     first = headers.get(ORIGIN, origin)
     if first != origin and SOURCE in headers:
         earliest = {header.name: header.value for header in reversed(record.headers)}
-        return _id_at(first, *(earliest.get(name, b"") for name in _PLACE))
+        return _hash_to_uuid(first, *(earliest.get(name, b"") for name in _PLACE))
     return message_id_at(first if is_restored or record.source_append_time_ms else origin, partition, offset)
 
 
@@ -303,7 +309,7 @@ def to_sqs_attributes(record: types_pb2.Record, system: Mapping[str, bytes], mar
     the `system` headers, are listed in the attribute `OTHER_HEADERS`.
     """
     headers = headers_of(record)
-    types = (request_parameters.json_object(dict(headers).get(TYPES, b"{}")) or {}) if headers else {}
+    types = (request_parameters.parse_json_object(dict(headers).get(TYPES, b"{}")) or {}) if headers else {}
     if len(headers) > 1 and headers[0][0] == LEGACY_AMQP_ENVELOPE not in types and ROUTING_KEY in dict(headers):
         del headers[0]  # it repeats the other headers
     values, other = last_by_name(
@@ -321,7 +327,7 @@ def to_sqs_attributes(record: types_pb2.Record, system: Mapping[str, bytes], mar
     if other:
         if OTHER_HEADERS in attributes:
             other.append((OTHER_HEADERS, attributes[OTHER_HEADERS][1]))
-        attributes[OTHER_HEADERS] = "String", describe_headers(other, OTHER_HEADERS_BYTES)
+        attributes[OTHER_HEADERS] = "String", pack_headers_as_json(other, OTHER_HEADERS_BYTES)
     return attributes | marks
 
 
@@ -330,28 +336,28 @@ def _data_type(stored: object, value: bytes) -> str:
     kind = stored if isinstance(stored, str) and _TYPE.fullmatch(stored) else "String"
     if kind[0] == "B":
         return kind
-    if (text := text_of(value)) is None:
+    if (text := decode_sqs_text(value)) is None:
         return "Binary"
     return "String" if kind[0] == "N" and not _NUMBER.fullmatch(text) else kind
 
 
-class Selection:
+class AttributeSelector:
     """Selects attributes by a request's MessageAttributeNames: "All", exact names, or prefixes that end with ".*"."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self._names = frozenset(names)
-        self._beginnings = tuple(
+        self._exact_names = frozenset(names)
+        self._prefixes = tuple(
             "" if name == "All" else name[:-1].removesuffix(".") for name in names if name == "All" or name[-1:] == "*"
         )
 
     def __bool__(self) -> bool:
-        return bool(self._names)
+        return bool(self._exact_names)
 
     def select(self, attributes: Attributes) -> Attributes:
         return {
             name: attribute
             for name, attribute in attributes.items()
-            if name in self._names or name.startswith(self._beginnings)
+            if name in self._exact_names or name.startswith(self._prefixes)
         }
 
 
@@ -365,7 +371,7 @@ def attributes_as_json(attributes: Attributes) -> Json:
 
 
 def copy_for_move(
-    record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: Seals
+    record: types_pb2.Record, system: Mapping[str, bytes], message_id: str, seals: HeaderSigner
 ) -> types_pb2.Record:
     """Copy a dead letter into a new record with the given MessageId, for a message move task.
 

@@ -24,17 +24,17 @@ FORBIDDEN = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]"
 _ENTRY_ID = re.compile(r"[A-Za-z0-9_-]{1,80}")
 
 
-def json_object(data: bytes | str) -> Json | None:
+def parse_json_object(data: bytes | str) -> Json | None:
     """Parse a JSON object. Return None if `data` is not one, or has more than `VALUES_MAX` values."""
     try:
         source = data if isinstance(data, str) else data.decode()
-        document = json.loads(source) if _has_few_values(source) else None
+        document = json.loads(source) if _is_within_value_limit(source) else None
     except (ValueError, RecursionError):
         return None
     return document if isinstance(document, dict) else None
 
 
-def _has_few_values(source: str) -> bool:
+def _is_within_value_limit(source: str) -> bool:
     """Check the number of JSON values before parsing, because three bytes of JSON can take seventy bytes of memory.
 
     Each value but the first follows a comma or a bracket. Such characters within strings are excluded only if the count

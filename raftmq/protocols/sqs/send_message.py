@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from raftmq.common import rpc_methods
-from raftmq.core.records.batch import partition_for_key, seal_batch
+from raftmq.core.records.batch import build_batch, partition_for_key
 from raftmq.core.records.header_signatures import SQS_SEAL
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import Queue
@@ -95,7 +95,7 @@ def _require_fifo_fields(queue: Queue, params: Json) -> None:
         )
 
 
-def _token(params: Json, name: str) -> str:
+def _parse_fifo_id(params: Json, name: str) -> str:
     if (value := request_parameters.text(params, name)) and not _TOKEN.fullmatch(value):
         raise invalid_parameter_error(
             name, value, "It can only include alphanumeric and punctuation characters. 1 to 128 in length."
@@ -107,24 +107,24 @@ def parse_outgoing_message(
     session: SqsSession, queue: Queue, params: Json, attributes_max: int = record_mapping.ATTRIBUTES_MAX
 ) -> OutgoingMessage:
     """Validate the message of SendMessage or of a batch entry, and raise SqsError if it is invalid."""
-    body = record_mapping.body_of(params)
+    body = record_mapping.parse_body(params)
     record = types_pb2.Record(value=body)
-    message = OutgoingMessage(record, len(body), {"MD5OfMessageBody": record_mapping.digest(body)})
-    if "MessageAttributes" in params and (attributes := record_mapping.attributes_of(params, attributes_max)):
-        message.size += record_mapping.size_of(attributes)
+    message = OutgoingMessage(record, len(body), {"MD5OfMessageBody": record_mapping.md5_hex(body)})
+    if "MessageAttributes" in params and (attributes := record_mapping.parse_attributes(params, attributes_max)):
+        message.size += record_mapping.attributes_size(attributes)
         message.result["MD5OfMessageAttributes"] = record_mapping.attributes_digest(attributes)
-        record_mapping.add_attributes(record, attributes)
-    if "MessageSystemAttributes" in params and (trace := record_mapping.trace_of(params)):
+        record_mapping.add_attributes_as_headers(record, attributes)
+    if "MessageSystemAttributes" in params and (trace := record_mapping.parse_trace_attribute(params)):
         message.result["MD5OfMessageSystemAttributes"] = record_mapping.attributes_digest(trace)
         record.headers.add(name=record_mapping.TRACE, value=trace["AWSTraceHeader"][1])
     elif session.trace:
         record.headers.add(name=record_mapping.TRACE, value=session.trace.encode())
     if session.caller.name:
         record.headers.add(name=record_mapping.SENDER, value=session.caller.name.encode())
-    if group := _token(params, "MessageGroupId"):
+    if group := _parse_fifo_id(params, "MessageGroupId"):
         record.key = group.encode()
     delay_s = request_parameters.number(params, "DelaySeconds", 0, DELAY_S_MAX, None)
-    deduplication_id = _token(params, "MessageDeduplicationId")
+    deduplication_id = _parse_fifo_id(params, "MessageDeduplicationId")
     if queue.is_fifo:
         if delay_s:
             raise invalid_parameter_error("DelaySeconds", delay_s, _NOT_FOR_THIS_TYPE)
@@ -134,7 +134,7 @@ def parse_outgoing_message(
         record.headers.add(name=record_mapping.DEDUPLICATION_ID, value=deduplication_id.encode())
         record.headers.add(
             name=record_mapping.ORIGIN,
-            value=record_mapping.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id),
+            value=record_mapping.topic_identity(session.context.cluster.cluster_id, queue.topic.topic_id),
         )
         ids = deduplication_id, sha256(f"{group} {deduplication_id}".encode()).hexdigest()
         message.deduplication_id, message.former_id = ids[::-1] if "DeduplicationScope" in queue.label.texts else ids
@@ -163,7 +163,7 @@ def _own_delay_ms(queue: Queue, delay_s: int | None) -> int:
 async def append(session: SqsSession, queue: Queue, messages: Sequence[OutgoingMessage]) -> None:
     """Append `messages` to the queue's topic, and fill in each one's SendMessage result. This can raise RaftmqError."""
     together = [messages[0].result.get("MessageId", "")] * len(messages)
-    for partition, positions in by_partition(queue, [message.record for message in messages], together).items():
+    for partition, positions in assign_partitions(queue, [message.record for message in messages], together).items():
         batch = [messages[position] for position in positions]
         request = broker_pb2.ProduceRequest(topic=queue.name, partition=partition)
         listed = [message.record for message in batch]
@@ -173,13 +173,13 @@ async def append(session: SqsSession, queue: Queue, messages: Sequence[OutgoingM
             request.former_record_ids.extend(message.former_id or message.deduplication_id for message in batch)
         else:
             raw = types_pb2.RecordSet(records=listed).SerializeToString()
-            request.batch.CopyFrom(seal_batch(types_pb2.BatchHeader(count=len(listed)), raw))
+            request.batch.CopyFrom(build_batch(types_pb2.BatchHeader(count=len(listed)), raw))
         receipt = (
             await session.call(rpc_methods.PRODUCE, request, group=queue.topic.partitions[partition].group, retry=True)
         ).receipt
         duplicates = 0
         if batch[0].deduplication_id:
-            origin = record_mapping.origin_of(session.context.cluster.cluster_id, queue.topic.topic_id)
+            origin = record_mapping.topic_identity(session.context.cluster.cluster_id, queue.topic.topic_id)
             for message, place in zip(batch, receipt.places, strict=True):
                 message.result["MessageId"] = record_mapping.message_id_at(origin, partition, place.offset)
                 message.result["SequenceNumber"] = record_mapping.sequence_number(place.offset)
@@ -188,7 +188,9 @@ async def append(session: SqsSession, queue: Queue, messages: Sequence[OutgoingM
         session.context.messages["duplicate"] += duplicates
 
 
-def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence[str]) -> Mapping[int, Sequence[int]]:
+def assign_partitions(
+    queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence[str]
+) -> Mapping[int, Sequence[int]]:
     """Choose a partition for each record, and return the records' indexes in `listed`, grouped by partition.
 
     A queue has one partition, unless it was a topic before or was given more. A keyed record then goes where all

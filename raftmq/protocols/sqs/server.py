@@ -35,5 +35,5 @@ class SqsFrontEnd(FrontEnd):
     async def close(self, grace_s: float) -> None:
         """Finish the requests in flight. Long polls return without messages."""
         if self._handler is not None:
-            self.context.end_polls()
+            self.context.end_long_polls()
             await self._handler.http.close(grace_s)

@@ -11,13 +11,13 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
 from raftmq.common.rpc import Method, RequestT, ResponseT
-from raftmq.core.records.header_signatures import Seals
+from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import NotReady, UnexpectedVersion
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sqs import request_parameters
-from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, name_in_url, queue_in
-from raftmq.protocols.sqs.errors import no_such_queue
+from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, find_queue, name_in_url
+from raftmq.protocols.sqs.errors import no_such_queue_error
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.shared_state import SqsContext
 from raftmq.protocols.sqs.stored_attributes import Label
@@ -55,10 +55,10 @@ class SqsSession(ClientContext):
         """The id that an AWS SDK sends with a request and with all of its retries, if there is one."""
 
     @property
-    def seals(self) -> Seals:
+    def seals(self) -> HeaderSigner:
         return self.context.cluster.image.users.seals
 
-    def is_restored(self, append_time_ms: int) -> bool:
+    def is_record_from_backup(self, append_time_ms: int) -> bool:
         """Return whether a record with this append time comes from a backup from which the cluster was restored."""
         return append_time_ms < self.context.view.replicas.restored_ms
 
@@ -106,17 +106,17 @@ class SqsSession(ClientContext):
         """
         cluster = self.context.cluster
         self.authorize(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
-        queue = None if fresh else queue_in(cluster.image, name)
+        queue = None if fresh else find_queue(cluster.image, name)
         if queue is None:
             await self.catch_up()
-            queue = queue_in(cluster.image, name)
+            queue = find_queue(cluster.image, name)
         if queue is None:
             if not cluster.is_current():
                 raise NotReady("this node has not yet received the current list of queues from the controller")
-            raise no_such_queue()
+            raise no_such_queue_error()
         return queue
 
-    async def relabel(self, queue: Queue, change: Callable[[Label], Label]) -> None:
+    async def update_queue_metadata(self, queue: Queue, change: Callable[[Label], Label]) -> None:
         """Update the queue's stored SQS attributes, tags or move tasks by applying the function `change`.
 
         After a concurrent update it is applied again to the new state, so no update is lost. If a response was lost, it
@@ -137,13 +137,13 @@ class SqsSession(ClientContext):
         """Reload `queue` after a concurrent change. This can raise SqsError or RaftmqError."""
         current = await self.queue_named(queue.name, fresh=True)
         if current.group.id != queue.group.id:
-            raise no_such_queue()
+            raise no_such_queue_error()
         if current == queue:
             raise NotReady("this node has not yet received the queue's latest change from the controller")
         return current
 
 
-def only_group(queue: Queue) -> GroupId | None:
+def single_partition_raft_group(queue: Queue) -> GroupId | None:
     """Return the Raft group of the queue's only partition, or None if its topic has several."""
     partitions = queue.topic.partitions
     return partitions[0].group if len(partitions) == 1 else None

@@ -31,7 +31,7 @@ class SqsContext:
         """Request counts by operation and outcome, which is "OK" or the name of an error."""
         self.messages = dict.fromkeys(EVENTS, 0)
 
-    def end_polls(self) -> None:
+    def end_long_polls(self) -> None:
         """End all long polls because the node is stopping.
 
         They return no messages, and clients poll again elsewhere.

@@ -36,7 +36,7 @@ _IN_ADDRESS = b"X-Amz-Signature"
 
 
 @frozen
-class Head:
+class RequestHead:
     """The method, URL and headers of an HTTP request, as needed to verify its signature."""
 
     method: str
@@ -51,7 +51,7 @@ class Head:
 
 
 @frozen
-class Claim:
+class UnverifiedSignature:
     """The unverified signature of a request, with its parameters."""
 
     key_id: str
@@ -63,7 +63,7 @@ class Claim:
     is_presigned: bool
 
 
-def parse_claim(head: Head, now_s: float) -> Claim | None:
+def parse_signature(head: RequestHead, now_s: float) -> UnverifiedSignature | None:
     """Parse a request's signature, or return None if it has none.
 
     Raise SqsError if it is malformed or expired at `now_s`, in seconds since 1970.
@@ -72,7 +72,10 @@ def parse_claim(head: Head, now_s: float) -> Claim | None:
     if authorization := head.header("authorization"):
         algorithm, _, rest = authorization.partition(" ")
         parts = dict(part.strip().partition("=")[::2] for part in rest.split(","))
-        parts |= {"Algorithm": algorithm, "Date": head.header("x-amz-date") or _from_http(head.header("date"))}
+        parts |= {
+            "Algorithm": algorithm,
+            "Date": head.header("x-amz-date") or _http_date_to_amz_date(head.header("date")),
+        }
         valid_s = SKEW_S
     elif _IN_ADDRESS.decode() in given:
         parts = {name.removeprefix("X-Amz-"): value for name, value in given.items() if name.startswith("X-Amz-")}
@@ -86,7 +89,7 @@ def parse_claim(head: Head, now_s: float) -> Claim | None:
         raise _incomplete_signature_error(
             f"The request must be signed with {ALGORITHM}, and include Credential, SignedHeaders and Signature."
         )
-    _check_time(time, valid_s, now_s)
+    _check_signing_time(time, valid_s, now_s)
     if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
         raise signature_mismatch_error(
             "The Credential must be scoped to the day of the request, and to the service sqs or sns."
@@ -102,17 +105,17 @@ def parse_claim(head: Head, now_s: float) -> Claim | None:
         raise _incomplete_signature_error(
             "The whole body must be signed. Unsigned and streaming payloads are not supported."
         )
-    return Claim(credential[1], credential[2], time, names, signature, is_presigned=not authorization)
+    return UnverifiedSignature(credential[1], credential[2], time, names, signature, is_presigned=not authorization)
 
 
-def _from_http(date: str) -> str:
+def _http_date_to_amz_date(date: str) -> str:
     try:
         return f"{parsedate_to_datetime(date):%Y%m%dT%H%M%SZ}"
     except (ValueError, OverflowError):
         return ""
 
 
-def _check_time(time: str, valid_s: int, now_s: float) -> None:
+def _check_signing_time(time: str, valid_s: int, now_s: float) -> None:
     signed_s = None
     with suppress(ValueError):
         signed_s = datetime.fromisoformat(time).timestamp() if _TIME.fullmatch(time) else None
@@ -133,7 +136,7 @@ def signature_mismatch_error(problem: str) -> SqsError:
     return SqsError("SignatureDoesNotMatch", problem, 403)
 
 
-def string_to_sign(head: Head, claim: Claim, body: bytes) -> bytes:
+def string_to_sign(head: RequestHead, claim: UnverifiedSignature, body: bytes) -> bytes:
     parameters = sorted(
         (quote(name, safe=""), quote(value, safe=""))
         for name, value in parse_form(head.query)
@@ -161,7 +164,7 @@ class SigningKeys:
     def __init__(self) -> None:
         self.kept: OrderedDict[tuple[str, str], bytes] = OrderedDict()
 
-    def has_signed(self, secret: str, claim: Claim, text: bytes) -> bool:
+    def is_signature_valid(self, secret: str, claim: UnverifiedSignature, text: bytes) -> bool:
         """Return whether the request's signature in `claim` is the valid signature of `text` for the secret key
         `secret`. The comparison takes constant time.
         """

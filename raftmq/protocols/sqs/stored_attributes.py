@@ -79,7 +79,7 @@ class Label(_StoredModel):
 
 
 @lru_cache(1_024)
-def label_of(text: str) -> Label:
+def parse_label(text: str) -> Label:
     try:
         return Label.model_validate_json(text)
     except ValidationError:

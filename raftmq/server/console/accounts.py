@@ -15,29 +15,29 @@ _LIST_PAGES = {Resource.TOPIC: "/topics", Resource.EXCHANGE: "/exchanges", Resou
 """The pages that show a user only what they may see, in order of preference."""
 
 
-class Accounts:
+class AccountDescriber:
     def __init__(self, section: models.Permissions) -> None:
-        self._contact = section.contact or ", ".join(section.administrators)
-        self._grants: defaultdict[int, dict[RoleGrant, None]] = defaultdict(dict)
+        self._administrator_contact = section.contact or ", ".join(section.administrators)
+        self._grants_by_group: defaultdict[int, dict[RoleGrant, None]] = defaultdict(dict)
         """The grants by group id, without the repetitions in several entries for one issuer."""
         for entry in section.tokens:
             for grant in () if entry.roles is None else entry.roles.grants:
-                self._grants[stable_id(entry.issuer, grant.members_of)][grant] = None
+                self._grants_by_group[stable_id(entry.issuer, grant.members_of)][grant] = None
 
     def describe(self, caller: Caller, permissions: Permissions) -> dict[str, object]:
         groups = sorted(caller.groups, key=lambda group: group.name)
         return {
             "isAdministrator": caller.name in permissions.administrators,
-            "grants": [grant.model_dump() for group in groups for grant in self._grants[group.id]],
+            "grants": [grant.model_dump() for group in groups for grant in self._grants_by_group[group.id]],
             "startPage": _start_page(caller, permissions),
-            "contact": self._contact,
+            "contact": self._administrator_contact,
         }
 
 
 def _start_page(caller: Caller, permissions: Permissions) -> str:
     """Return the route of the first page that has something for this user."""
-    if permissions.rights(caller, Resource.CLUSTER, "") & Operation.DESCRIBE:
+    if permissions.allowed_operations(caller, Resource.CLUSTER, "") & Operation.DESCRIBE:
         return "/"
     anything = ~Operation(0)
-    allowed = (page for kind, page in _LIST_PAGES.items() if permissions.may_with_any(caller, kind, anything))
+    allowed = (page for kind, page in _LIST_PAGES.items() if permissions.is_allowed_on_any(caller, kind, anything))
     return next(allowed, "/account")

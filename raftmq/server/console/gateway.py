@@ -20,7 +20,7 @@ from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.client_context import ClientContext
-from raftmq.server.observe.authentication import caller_of
+from raftmq.server.observe.authentication import authenticate_request
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames
 from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
@@ -50,22 +50,22 @@ class Gateway:
     """Serves the broker's unary RPC methods over HTTP, and rejects cross-site requests."""
 
     def __init__(self, observed: NodeParts) -> None:
-        self._observed = observed
+        self._node_parts = observed
         # With one thread, long requests delay only each other and not the node's other work.
-        self._reader = ThreadPoolExecutor(1, thread_name_prefix="raftmq-json")
+        self._json_parser_pool = ThreadPoolExecutor(1, thread_name_prefix="raftmq-json")
         self._host_names = HostNames(observed)
 
     def calls(self) -> CallDispatcher:
         """Return the dispatcher that executes broker calls on this node, or raise NotReady while the node is
         starting.
         """
-        if self._observed.node_core is None or not self._observed.is_serving:
+        if self._node_parts.node_core is None or not self._node_parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
-        return self._observed.node_core.dispatcher
+        return self._node_parts.node_core.dispatcher
 
     def client(self, request: web.Request, caller: Caller) -> ClientContext:
         """Return the context for calling the broker's methods on behalf of `caller`, the sender of the HTTP request."""
-        return ClientContext(self.calls(), self._observed.counts, request.remote or "", caller)
+        return ClientContext(self.calls(), self._node_parts.counts, request.remote or "", caller)
 
     def with_request_checks(self, page: Respond) -> Respond:
         """Wrap `page` to reject cross-site requests, and to return errors as JSON with code, reason, message and
@@ -92,13 +92,13 @@ class Gateway:
         if entry is None:
             kind = "is a streaming method: use gRPC" if full in calls.streams else "does not exist"
             raise Unimplemented(f"{name[:100]} {kind}")
-        client = self.client(request, await caller_of(request, self._observed))
+        client = self.client(request, await authenticate_request(request, self._node_parts))
         if not client.is_admitted:
             calls.check(entry.method, None, client.caller)
         flow = Flow(calls.scheduler, client.quota_principal, f"http {client.host}")
-        return await flow.run(self._call(request, client, entry.method), work_class_of(entry.method))
+        return await flow.run(self._call_rpc_method(request, client, entry.method), work_class_of(entry.method))
 
-    async def _call(self, request: web.Request, client: ClientContext, method: AnyMethod) -> web.Response:
+    async def _call_rpc_method(self, request: web.Request, client: ClientContext, method: AnyMethod) -> web.Response:
         budget = client.calls.budget
         budget.check(request.content_length or 0)
         with Reservation(budget, Purpose.REQUESTS) as memory:
@@ -124,8 +124,10 @@ class Gateway:
         if body.count(b",") > ITEMS_MAX:
             raise InvalidArgument(f"the body has more than {ITEMS_MAX} items: send fewer at a time, or use gRPC")
         if len(body) <= SHORT_BYTES:
-            return _parse(body, message)
-        return await asyncio.get_running_loop().run_in_executor(self._reader, _parse, body, message)
+            return _parse_json_to_proto(body, message)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._json_parser_pool, _parse_json_to_proto, body, message
+        )
 
     def _check_origin(self, request: web.Request) -> None:
         """Raise PermissionDenied for a request that another site has made a browser send.
@@ -151,13 +153,13 @@ class Gateway:
                 "cross-site requests are not allowed. If the console is behind a proxy, serve it over "
                 "https, or forward the original Host header (nginx: proxy_set_header Host $http_host)"
             )
-        if self._observed.config.cluster.permissions is None and not self._host_names.is_own(request.host):
+        if self._node_parts.config.cluster.permissions is None and not self._host_names.is_own(request.host):
             raise PermissionDenied(
                 f"{request.host[:100]!r} is not a host name of this node: use its address, or https through a proxy"
             )
 
 
-def _parse(body: bytes, message: Message) -> Message:
+def _parse_json_to_proto(body: bytes, message: Message) -> Message:
     try:
         return json_format.Parse(body.decode() or "{}", message, max_recursion_depth=DEPTH_MAX)
     except (json_format.ParseError, UnicodeDecodeError, RecursionError) as error:

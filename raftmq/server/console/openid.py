@@ -1,6 +1,6 @@
 """The console's side of OpenID Connect: the authorization code flow with PKCE (RFC 7636).
 
-    page ──POST /api/openid/start───> a node: stores an `Attempt` in a cookie, and returns the provider's URL
+    page ──POST /api/openid/start───> a node: stores an `LoginAttempt` in a cookie, and returns the provider's URL
     browser ──> provider ──> the console's page, with ?code=...&state=...
     page ──POST /api/openid/finish──> any node: exchanges the code for the user's claims, and sets the session cookie
 
@@ -31,14 +31,14 @@ import aiohttp
 import structlog
 from yarl import URL
 
-from raftmq.common.auth.jwt_tokens import FETCH_TIMEOUT_S, REQUEST_HEADERS, log_warning
+from raftmq.common.auth.jwt_tokens import FETCH_TIMEOUT_S, REQUEST_HEADERS, warn_if_groups_unknown
 from raftmq.common.auth.token_identity import (
     Claims,
     Identity,
     Issuer,
     identity_of,
     lacks_groups,
-    lacks_name,
+    lacks_user_name_claims,
     with_user_info,
 )
 from raftmq.common.frozen_dataclass import frozen
@@ -65,7 +65,7 @@ _log = structlog.get_logger(__name__)
 
 
 @frozen
-class Attempt:
+class LoginAttempt:
     """A login in progress, which the browser keeps in an HttpOnly cookie.
 
     The state, the nonce and the code verifier are derived from `secret` by a one-way function. Someone who sees the
@@ -80,14 +80,14 @@ class Attempt:
     """The route to return to, such as "#/queues", or ""."""
 
     @classmethod
-    def new(cls, issuer: str, redirect_url: str, page: str) -> Attempt:
+    def new(cls, issuer: str, redirect_url: str, page: str) -> LoginAttempt:
         return cls(secrets.token_urlsafe(32), issuer, redirect_url, page if _PAGE.fullmatch(page) else "")
 
     def encode(self) -> str:
-        return _base64(json.dumps(astuple(self)).encode())
+        return _encode_base64url(json.dumps(astuple(self)).encode())
 
     @classmethod
-    def decode(cls, cookie: str) -> Attempt:
+    def decode(cls, cookie: str) -> LoginAttempt:
         """Parse the result of `encode`. Raises Unauthenticated if the cookie is missing or damaged."""
         try:
             fields = json.loads(base64.urlsafe_b64decode(cookie + "=="))
@@ -100,22 +100,22 @@ class Attempt:
 
     @property
     def state(self) -> str:
-        return self._derive("state")
+        return self._derive_from_secret("state")
 
     @property
     def nonce(self) -> str:
-        return self._derive("nonce")
+        return self._derive_from_secret("nonce")
 
     @property
     def code_verifier(self) -> str:
-        return self._derive("code_verifier")
+        return self._derive_from_secret("code_verifier")
 
-    def _derive(self, purpose: str) -> str:
-        return _base64(hmac.digest(self.secret.encode(), f"{purpose} {self.issuer}".encode(), "sha256"))
+    def _derive_from_secret(self, purpose: str) -> str:
+        return _encode_base64url(hmac.digest(self.secret.encode(), f"{purpose} {self.issuer}".encode(), "sha256"))
 
 
 @frozen
-class _Discovery:
+class _ProviderMetadata:
     """What the login needs from a provider's metadata (OpenID Connect Discovery, section 3)."""
 
     authorization_endpoint: URL
@@ -134,12 +134,12 @@ class Provider:
         self.issuer = issuer.issuer
         self.client = client
         self.name = client.name or urlsplit(self.issuer).hostname or self.issuer
-        self._entry = issuer
-        self._discovery: _Discovery | None = None
-        self._trust: ssl.SSLContext | None = None
-        self._waiting = 0
+        self._issuer_config = issuer
+        self._cached_metadata: _ProviderMetadata | None = None
+        self._tls_context: ssl.SSLContext | None = None
+        self._logins_in_flight = 0
 
-    async def authorization_url(self, attempt: Attempt, *, must_prompt: bool) -> str:
+    async def authorization_url(self, attempt: LoginAttempt, *, must_prompt: bool) -> str:
         """Return the URL at which the user logs in. `must_prompt` makes the provider ignore its own session."""
         parameters = {
             "response_type": "code",
@@ -148,31 +148,31 @@ class Provider:
             "scope": " ".join(dict.fromkeys(("openid", *self.client.scopes))),
             "state": attempt.state,
             "nonce": attempt.nonce,
-            "code_challenge": _base64(hashlib.sha256(attempt.code_verifier.encode()).digest()),
+            "code_challenge": _encode_base64url(hashlib.sha256(attempt.code_verifier.encode()).digest()),
             "code_challenge_method": "S256",
             **({"prompt": "login"} if must_prompt else {}),
         }
         return str((await self._discover()).authorization_endpoint.update_query(parameters))
 
-    async def complete_login(self, attempt: Attempt, query: str, verify: VerifyIdToken) -> Identity:
+    async def complete_login(self, attempt: LoginAttempt, query: str, verify: VerifyIdToken) -> Identity:
         """Complete a login with the `query` of the provider's redirect.
 
         Raises Unauthenticated if the redirect belongs to another login, or if the provider does not vouch for a user.
         """
         id_token, access_token = await self._exchange_code(attempt, query)
-        claims = await verify(id_token, self._entry, self.client.client_id, attempt.nonce)
+        claims = await verify(id_token, self._issuer_config, self.client.client_id, attempt.nonce)
         warning = ""
-        needs_name = lacks_name(claims, self._entry)
-        if needs_name or lacks_groups(claims, self._entry):
+        needs_name = lacks_user_name_claims(claims, self._issuer_config)
+        if needs_name or lacks_groups(claims, self._issuer_config):
             try:
                 claims = await self._add_user_info(claims, access_token)
             except Unavailable:
                 if needs_name:
                     raise
                 warning = "the ID token has no groups, and the request to the provider's UserInfo endpoint failed"
-        identity = identity_of(claims, self._entry, may_be_service=False)
+        identity = identity_of(claims, self._issuer_config, may_be_service=False)
         identity = replace(identity, warning=identity.warning or warning)
-        log_warning(identity, self._entry)
+        warn_if_groups_unknown(identity, self._issuer_config)
         return identity
 
     async def _add_user_info(self, claims: Claims, access_token: object) -> Claims:
@@ -187,16 +187,16 @@ class Provider:
             raise self._unavailable_error(f"its UserInfo endpoint answers with status {status} and no claims in JSON")
         return with_user_info(claims, user_info)
 
-    async def _exchange_code(self, attempt: Attempt, query: str) -> tuple[str, object]:
+    async def _exchange_code(self, attempt: LoginAttempt, query: str) -> tuple[str, object]:
         """Return the ID token, which is not verified yet, and the access token."""
-        given = parameters_of(query)
+        given = parse_query_string(query)
         if not hmac.compare_digest(given.get("state", "").encode(), attempt.state.encode()):
             raise Unauthenticated(NOT_THIS_BROWSER)
         discovery = await self._discover()
         if given.get("iss", "" if discovery.sends_issuer else self.issuer) != self.issuer:
             raise Unauthenticated(f"the response to the login does not come from {self.name}")
         if "error" in given or "code" not in given:
-            raise self._rejection(given)
+            raise self._login_rejected_error(given)
         form = {
             "grant_type": "authorization_code",
             "code": given["code"],
@@ -212,7 +212,7 @@ class Provider:
             form |= {"client_id": self.client.client_id, **({"client_secret": secret} if secret else {})}
         status, answer = await self._request("POST", discovery.token_endpoint, data=form, headers=headers)
         if "error" in answer and status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise self._rejection(answer)
+            raise self._login_rejected_error(answer)
         token = answer.get("id_token")
         if status != HTTPStatus.OK or not isinstance(token, str) or not token.isascii():
             raise self._unavailable_error(f"it answers with status {status} and no ID token")
@@ -225,10 +225,10 @@ class Provider:
         except OSError as error:
             raise self._unavailable_error("this node cannot read its 'client_secret_file'", error) from None
 
-    async def _discover(self) -> _Discovery:
+    async def _discover(self) -> _ProviderMetadata:
         """Return the provider's metadata. It is not kept for long, so that users learn here of a provider's outage."""
-        if self._discovery is not None and time.monotonic() - self._discovery.read_at < DISCOVERY_KEPT_S:
-            return self._discovery
+        if self._cached_metadata is not None and time.monotonic() - self._cached_metadata.read_at < DISCOVERY_KEPT_S:
+            return self._cached_metadata
         status, document = await self._request(
             "GET", f"{self.issuer.removesuffix('/')}/.well-known/openid-configuration"
         )
@@ -239,17 +239,17 @@ class Provider:
                 f"it calls itself {str(named)[:REASON_CHARACTERS_MAX]!r}, not {self.issuer!r}"
             )
         methods = document.get("token_endpoint_auth_methods_supported")
-        self._discovery = _Discovery(
-            self._endpoint(document, "authorization_endpoint"),
-            self._endpoint(document, "token_endpoint"),
-            self._endpoint(document, "userinfo_endpoint") if document.get("userinfo_endpoint") else None,
+        self._cached_metadata = _ProviderMetadata(
+            self._require_https_endpoint(document, "authorization_endpoint"),
+            self._require_https_endpoint(document, "token_endpoint"),
+            self._require_https_endpoint(document, "userinfo_endpoint") if document.get("userinfo_endpoint") else None,
             sends_issuer=document.get("authorization_response_iss_parameter_supported") is True,
             wants_secret_in_body=isinstance(methods, list) and "client_secret_basic" not in methods,
             read_at=time.monotonic(),
         )
-        return self._discovery
+        return self._cached_metadata
 
-    def _endpoint(self, metadata: dict[str, Any], name: str) -> URL:
+    def _require_https_endpoint(self, metadata: dict[str, Any], name: str) -> URL:
         try:
             url = URL(metadata[name])
         except (KeyError, TypeError, ValueError):
@@ -264,10 +264,10 @@ class Provider:
         timeout = aiohttp.ClientTimeout(FETCH_TIMEOUT_S)
         try:
             with self._limit_concurrent_logins():
-                self._trust = self._trust or await asyncio.to_thread(ssl.create_default_context)
+                self._tls_context = self._tls_context or await asyncio.to_thread(ssl.create_default_context)
                 async with (
                     aiohttp.ClientSession(headers=REQUEST_HEADERS, timeout=timeout, trust_env=True) as session,
-                    session.request(method, url, ssl=self._trust, allow_redirects=False, **options) as response,
+                    session.request(method, url, ssl=self._tls_context, allow_redirects=False, **options) as response,
                 ):
                     async for chunk in response.content.iter_any():
                         body += chunk
@@ -283,29 +283,29 @@ class Provider:
 
     @contextmanager
     def _limit_concurrent_logins(self) -> Iterator[None]:
-        if self._waiting >= LOGINS_MAX:
+        if self._logins_in_flight >= LOGINS_MAX:
             raise Overloaded(f"too many logins are waiting for {self.name}: try again in a moment")
-        self._waiting += 1
+        self._logins_in_flight += 1
         try:
             yield
         finally:
-            self._waiting -= 1
+            self._logins_in_flight -= 1
 
-    def _rejection(self, answer: dict[str, Any]) -> Unauthenticated:
+    def _login_rejected_error(self, answer: dict[str, Any]) -> Unauthenticated:
         reason = ": ".join(str(answer[key]) for key in ("error", "error_description") if key in answer)
         return Unauthenticated(f"{self.name} has refused the login: {reason[:REASON_CHARACTERS_MAX] or 'no code'}")
 
     def _unavailable_error(self, reason: str, cause: Exception | None = None) -> Unavailable:
         """Log a failure and return its error. Only the log has the `cause`, which may name internal hosts and files."""
-        self._discovery = None
+        self._cached_metadata = None
         detail = "" if cause is None else str(cause) or type(cause).__name__
         _log.warning("login provider cannot be used", issuer=self.issuer, reason=reason, cause=detail)
         return Unavailable(f"logging in with {self.name} is not possible now, because {reason}")
 
 
-def parameters_of(query: str) -> dict[str, str]:
+def parse_query_string(query: str) -> dict[str, str]:
     return dict(parse_qsl(query if query.isascii() else ""))
 
 
-def _base64(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")

@@ -30,11 +30,11 @@ class Console:
     def __init__(self, observed: NodeParts) -> None:
         self._gateway = Gateway(observed)
         self._logins = Logins(observed, self._gateway)
-        self._files = _files()
+        self._static_files = _load_static_files()
 
     def add_routes(self, routes: web.UrlDispatcher) -> None:
-        routes.add_get("/", self._page)
-        routes.add_get("/static/{name:.+}", self._file)
+        routes.add_get("/", self._serve_index)
+        routes.add_get("/static/{name:.+}", self._serve_static_file)
         checked = self._gateway.with_request_checks
         routes.add_get("/api/session", checked(self._logins.describe_user))
         routes.add_post(
@@ -46,14 +46,14 @@ class Console:
         routes.add_post("/api/logout", checked(self._logins.logout))
         routes.add_post("/api/{service}/{method}", checked(self._gateway.respond))
 
-    async def _page(self, request: web.Request) -> web.Response:
-        return self._respond(request, "index.html")
+    async def _serve_index(self, request: web.Request) -> web.Response:
+        return self._file_response(request, "index.html")
 
-    async def _file(self, request: web.Request) -> web.Response:
-        return self._respond(request, request.match_info["name"])
+    async def _serve_static_file(self, request: web.Request) -> web.Response:
+        return self._file_response(request, request.match_info["name"])
 
-    def _respond(self, request: web.Request, name: str) -> web.Response:
-        body = self._files.get(name)
+    def _file_response(self, request: web.Request, name: str) -> web.Response:
+        body = self._static_files.get(name)
         if body is None:
             raise web.HTTPNotFound
         # The browser revalidates each time, and downloads the file again only after an upgrade.
@@ -64,7 +64,7 @@ class Console:
         return web.Response(body=body, content_type=TYPES[name.rpartition(".")[2]], charset="utf-8", headers=headers)
 
 
-def _files() -> dict[str, bytes]:
+def _load_static_files() -> dict[str, bytes]:
     """Return the console's static files, by their path below ``static``."""
     files: dict[str, bytes] = {}
     folders = [("", resources.files("raftmq.server.console") / "static")]

@@ -34,7 +34,7 @@ class Call(Protocol):
     async def __call__(self, method: Method[RequestT, ResponseT], request: RequestT, /) -> ResponseT: ...
 
 
-class State(Enum):
+class ResourceState(Enum):
     UNCHANGED = "unchanged"
     MISSING = "missing"
     CREATED = "created"
@@ -45,7 +45,7 @@ class State(Enum):
 @frozen
 class Result:
     resource: Resource
-    state: State
+    state: ResourceState
     detail: str = ""
     """The differences, or the reason for the failure."""
 
@@ -60,58 +60,64 @@ async def apply_resources(
 
     Raises RaftmqError if the cluster's resources cannot be listed.
     """
-    inventory = await _inventory(call, resources)
+    inventory = await _list_existing_resources(call, resources)
     results = []
     new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
     for resource in resources:
-        result = _compare(resource, inventory)
+        result = _compare_with_existing(resource, inventory)
         kind, name, *_ = resource.identity
-        if result.state is State.MISSING and kind == "policy" and (first := missing_policies.get(name)):
+        if result.state is ResourceState.MISSING and kind == "policy" and (first := missing_policies.get(name)):
             result = Result(resource, first.state, f"{first.resource.title} must be created first")
-        elif result.state is State.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
-            result = Result(resource, State.DIFFERENT, conflict)
-        elif result.state is State.MISSING and not dry_run:
+        elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
+            result = Result(resource, ResourceState.DIFFERENT, conflict)
+        elif result.state is ResourceState.MISSING and not dry_run:
             if kind == "group" and name in new_topics:
-                result = Result(resource, State.CREATED)
+                result = Result(resource, ResourceState.CREATED)
             else:
-                result = await _create(call, resource, cluster_version)
-            if kind == "topic" and result.state is State.CREATED:
+                result = await _create_resource(call, resource, cluster_version)
+            if kind == "topic" and result.state is ResourceState.CREATED:
                 new_topics.add(name)
-        if kind == "policy" and result.state in (State.FAILED, State.DIFFERENT) and resource.identity not in inventory:
+        if (
+            kind == "policy"
+            and result.state in (ResourceState.FAILED, ResourceState.DIFFERENT)
+            and resource.identity not in inventory
+        ):
             missing_policies.setdefault(name, result)
         results.append(result)
     return results
 
 
-async def _create(call: Call, resource: Resource, cluster_version: int) -> Result:
+async def _create_resource(call: Call, resource: Resource, cluster_version: int) -> Result:
     try:
         try:
             await call(resource.method, await asyncio.to_thread(resource.request, cluster_version))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
-            result = _compare(resource, await _inventory(call, [resource]))
-            return Result(resource, State.UNCHANGED) if result.state is State.MISSING else result
+            result = _compare_with_existing(resource, await _list_existing_resources(call, [resource]))
+            return Result(resource, ResourceState.UNCHANGED) if result.state is ResourceState.MISSING else result
     except RaftmqError as error:
-        return Result(resource, State.FAILED, str(error))
-    return Result(resource, State.CREATED)
+        return Result(resource, ResourceState.FAILED, str(error))
+    return Result(resource, ResourceState.CREATED)
 
 
-def _compare(resource: Resource, inventory: Inventory) -> Result:
+def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
     kind, *parts = resource.identity
     if kind == "acls":
-        return Result(resource, State.UNCHANGED if all(part in inventory for part in parts) else State.MISSING)
+        return Result(
+            resource, ResourceState.UNCHANGED if all(part in inventory for part in parts) else ResourceState.MISSING
+        )
     if (present := inventory.get(resource.identity)) is None:
-        return Result(resource, State.MISSING)
+        return Result(resource, ResourceState.MISSING)
     differences = [
         f"{name} is {present[name]!r}, but the file says {value!r}"
         for name, value in resource.settings.items()
         if present[name] != value
     ]
-    return Result(resource, State.DIFFERENT if differences else State.UNCHANGED, "; ".join(differences))
+    return Result(resource, ResourceState.DIFFERENT if differences else ResourceState.UNCHANGED, "; ".join(differences))
 
 
-async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
+async def _list_existing_resources(call: Call, resources: Sequence[Resource]) -> Inventory:
     """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
     permissions."""
     kinds = {resource.identity[0] for resource in resources}
@@ -137,10 +143,10 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     if "topic" in kinds:
         for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:
             layout = {"partitions": len(topic.partitions), "replicas": topic.replication_factor}
-            inventory["topic", topic.name] = _settings(TOPIC_SETTINGS, topic) | layout
+            inventory["topic", topic.name] = _settings_with_defaults(TOPIC_SETTINGS, topic) | layout
     if "group" in kinds:
         for group in (await call(rpc_methods.LIST_GROUPS, queue_pb2.ListGroupsRequest())).groups:
-            inventory["group", group.topic, group.group] = _settings(QUEUE_GROUP_SETTINGS, group.settings)
+            inventory["group", group.topic, group.group] = _settings_with_defaults(QUEUE_GROUP_SETTINGS, group.settings)
     if kinds & {"exchange", "binding"}:
         for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
             inventory["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
@@ -148,5 +154,5 @@ async def _inventory(call: Call, resources: Sequence[Resource]) -> Inventory:
     return inventory
 
 
-def _settings(schema: Schema[Any], message: Any) -> dict[str, Value]:
+def _settings_with_defaults(schema: Schema[Any], message: Any) -> dict[str, Value]:
     return {setting.name: setting.default for setting in schema} | schema.explicit_values(message, strict=False)

@@ -25,7 +25,7 @@ OperationName = Literal["read", "write", "create", "alter", "delete", "describe"
 _OR_EMPTY = BeforeValidator(lambda value: {} if value is None else value)
 
 
-def _settings(schema: Schema[Any], given: Mapping[str, Value]) -> dict[str, Value]:
+def _parse_settings(schema: Schema[Any], given: Mapping[str, Value]) -> dict[str, Value]:
     """Parse settings as the command line does, so that ``retention: 7d`` works, and check their limits."""
     settings = schema.parse(f"{name}={value}" for name, value in given.items())
     try:
@@ -37,8 +37,8 @@ def _settings(schema: Schema[Any], given: Mapping[str, Value]) -> dict[str, Valu
     return settings
 
 
-TopicSettings = Annotated[dict[str, Any], _OR_EMPTY, AfterValidator(partial(_settings, TOPIC_SETTINGS))]
-GroupSettings = Annotated[dict[str, Any], _OR_EMPTY, AfterValidator(partial(_settings, QUEUE_GROUP_SETTINGS))]
+TopicSettings = Annotated[dict[str, Any], _OR_EMPTY, AfterValidator(partial(_parse_settings, TOPIC_SETTINGS))]
+GroupSettings = Annotated[dict[str, Any], _OR_EMPTY, AfterValidator(partial(_parse_settings, QUEUE_GROUP_SETTINGS))]
 Count = Annotated[int, Field(ge=0, le=2**31 - 1)]
 
 

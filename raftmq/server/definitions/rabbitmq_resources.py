@@ -19,18 +19,18 @@ from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, compile_pattern, validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.exchanges import wire_binding
+from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
-from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, left_out_of_file, plans_of
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
 from raftmq.server.definitions.resource_loader import (
     Identity,
     Resource,
     acl_identities,
     binding_identity,
-    constant_request,
+    constant_request_factory,
     exchange_settings,
     load_resources,
     policy_settings,
@@ -56,9 +56,9 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     try:
         definitions = export_schema.validate_definitions(document)
         vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
-        plans = plans_of(definitions, vhosts)
+        plans = plan_vhost_imports(definitions, vhosts)
         access = access_plan_of(definitions, vhosts, all_users=True)
-        resources = [resource for plan in plans for resource in _topology(plan)]
+        resources = [resource for plan in plans for resource in _topology_resources(plan)]
     except ValueError as error:
         raise ConfigError(str(file), [str(error)]) from None
     for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
@@ -66,13 +66,13 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
         del access.users[name]
     parts: list[Plan | AccessPlan] = [*plans, access]
     reports = [remarks for part in parts for remarks in (part.left_out, part.changed)]
-    for remarks in (*reports, left_out_of_file(definitions)):
+    for remarks in (*reports, skipped_global_definitions(definitions)):
         for (what, why), names in remarks.items():
             on_skipped(f"{what} {', '.join(names)}: {why}")
-    return [*resources, *_access(access)]
+    return [*resources, *_user_and_acl_resources(access)]
 
 
-def _topology(plan: Plan) -> Iterator[Resource]:
+def _topology_resources(plan: Plan) -> Iterator[Resource]:
     vhost = plan.vhost.name
     yield from vhost_resources(vhost, plan.default_queue_type)
     for policy in plan.policies:
@@ -89,14 +89,14 @@ def _topology(plan: Plan) -> Iterator[Resource]:
             f"policy {policy.name} in {vhost}",
             identity,
             rpc_methods.SET_POLICY,
-            constant_request(request),
+            constant_request_factory(request),
             settings,
             conflict,
         )
-    plan.leave_policies_to_cluster()
+    plan.undo_policy_effects()
     for key, queue in plan.queues.items():
         create = partial(
-            queue_creation, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments)
+            create_topic_request, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments)
         )
         yield Resource(
             f"queue {key}", ("topic", key), rpc_methods.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
@@ -108,15 +108,19 @@ def _topology(plan: Plan) -> Iterator[Resource]:
         )
         settings = exchange_settings(kind, exchange.alternate)
         yield Resource(
-            f"exchange {key}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request(declaration), settings
+            f"exchange {key}",
+            ("exchange", key),
+            rpc_methods.DECLARE_EXCHANGE,
+            constant_request_factory(declaration),
+            settings,
         )
     for (source, binding), bound in plan.bindings.items():
-        bind = exchanges_pb2.BindRequest(exchange=source, binding=wire_binding(binding), brief=True)
+        bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(binding), brief=True)
         yield Resource(
             f"binding {bound} in {vhost}",
             binding_identity(source, bind.binding),
             rpc_methods.BIND,
-            constant_request(bind),
+            constant_request_factory(bind),
         )
 
 
@@ -149,7 +153,7 @@ def _user_conflict(name: str, planned: Collection[Identity], existing: Collectio
     return ""
 
 
-def _access(plan: AccessPlan) -> Iterator[Resource]:
+def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
     """Yield the users and ACL rules to create. Each user's rules are added in one request, so that the allow rules
     never apply without the deny rules.
     """
@@ -159,7 +163,7 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
         planned = [identity for rule in rules for identity in acl_identities(rule)]
         if user.make_verifiers is not None:
             conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))
-            create = partial(_user_request, name, user.make_verifiers)
+            create = partial(_build_set_user_request, name, user.make_verifiers)
             yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, create, conflict=conflict)
         if rules:
             request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
@@ -167,12 +171,12 @@ def _access(plan: AccessPlan) -> Iterator[Resource]:
                 f"ACLs for {name}",
                 ("acls", *planned),
                 rpc_methods.ADD_RULES,
-                constant_request(request),
+                constant_request_factory(request),
                 conflict=conflict,
             )
 
 
-def _user_request(
+def _build_set_user_request(
     name: str, make_verifiers: Callable[[], tuple[Verifier, ...]], _cluster_version: int
 ) -> access_pb2.SetUserRequest:
     verifiers = [access_pb2.ScramVerifier(**asdict(verifier)) for verifier in make_verifiers()]

@@ -21,8 +21,8 @@ from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.declarations import own_name
-from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.protocols.amqp.declarations import to_broker_name
+from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.file_schema import (
     AclDefinition,
@@ -86,7 +86,7 @@ def load_resources(file: Path) -> list[Resource]:
     for name in _sort_by_dependencies({name: [exchange.alternate] for name, exchange in exchanges.items()}, file):
         add(f"exchanges.{name}", _exchange_resources(name, exchanges[name]))
     for name, queue in definitions.queues.items():
-        add(f"queues.{name}", _queue(name, queue, queue_type, is_topic=own_name(name) in topics))
+        add(f"queues.{name}", _queue(name, queue, queue_type, is_topic=to_broker_name(name) in topics))
     holds_dead_letters = {target for targets in dead_letter_topics.values() for target in targets}
     for name in _sort_by_dependencies(dead_letter_topics, file):
         add(f"topics.{name}", _topic_resources(name, topics[name], holds_dead_letters=name in holds_dead_letters))
@@ -98,7 +98,7 @@ def load_resources(file: Path) -> list[Resource]:
     return resources
 
 
-def constant_request(request: object) -> Callable[[int], Any]:
+def constant_request_factory(request: object) -> Callable[[int], Any]:
     """Return a function that takes the cluster version and always returns `request`, for a resource whose creation does
     not depend on that version.
     """
@@ -120,24 +120,28 @@ def vhost_resources(name: str, default_queue_type: str) -> Iterator[Resource]:
     if name != "/":
         creation = admin_pb2.CreateVirtualHostRequest(name=name)
         yield Resource(
-            f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, constant_request(creation)
+            f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, constant_request_factory(creation)
         )
     if default_queue_type == QUORUM:
         yield Resource(
             f"default queue type of virtual host {name}",
             ("default queue type", name),
             rpc_methods.ALTER_VIRTUAL_HOST,
-            constant_request(admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)),
+            constant_request_factory(
+                admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)
+            ),
             {"default_queue_type": default_queue_type},
         )
 
 
 def _user_resources(name: str, user: UserDefinition) -> Iterator[Resource]:
     users.check_name(name, "name")
-    yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, partial(_user_request, name, user.password()))
+    yield Resource(
+        f"user {name}", ("user", name), rpc_methods.SET_USER, partial(_build_set_user_request, name, user.password())
+    )
 
 
-def _user_request(name: str, password: str, _cluster_version: int) -> access_pb2.SetUserRequest:
+def _build_set_user_request(name: str, password: str, _cluster_version: int) -> access_pb2.SetUserRequest:
     request = access_pb2.SetUserRequest(name=name)
     for verifier in make_verifiers(password):
         request.verifiers.add(**asdict(verifier))
@@ -166,7 +170,7 @@ def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:
             f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
             ("acls", *acl_identities(rule)),
             rpc_methods.ADD_RULES,
-            constant_request(rules_pb2.AddRulesRequest(rules=[message])),
+            constant_request_factory(rules_pb2.AddRulesRequest(rules=[message])),
         )
 
 
@@ -180,12 +184,14 @@ def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str
 
 
 def _exchange_resources(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
-    check_name(key := own_name(name), "name", "an exchange")
+    check_name(key := to_broker_name(name), "name", "an exchange")
     kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
-    request = exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, alternate_exchange=own_name(exchange.alternate))
+    request = exchanges_pb2.DeclareExchangeRequest(
+        name=key, kind=kind, alternate_exchange=to_broker_name(exchange.alternate)
+    )
     settings = exchange_settings(request.kind, request.alternate_exchange)
     yield Resource(
-        f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request(request), settings
+        f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request_factory(request), settings
     )
 
 
@@ -196,30 +202,36 @@ def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
 
 
 def _binding_resources(source: str, binding: BindingDefinition) -> Iterator[Resource]:
-    request = exchanges_pb2.BindRequest(exchange=own_name(source), brief=True)
+    request = exchanges_pb2.BindRequest(exchange=to_broker_name(source), brief=True)
     message = request.binding
     if binding.exchange:
-        message.exchange = own_name(binding.exchange)
+        message.exchange = to_broker_name(binding.exchange)
     else:
-        message.topic = binding.topic or own_name(binding.queue)
+        message.topic = binding.topic or to_broker_name(binding.queue)
     message.routing_key = binding.routing_key
     message.match = exchanges_pb2.HEADER_MATCH_ANY if binding.match == "any" else exchanges_pb2.HEADER_MATCH_ALL
     for name, value in binding.headers.items():
         message.headers.add(name=name, value=value.encode())
     title = f"binding {source} -> {binding.topic or binding.queue or binding.exchange} {binding.routing_key}".rstrip()
-    yield Resource(title, binding_identity(request.exchange, message), rpc_methods.BIND, constant_request(request))
+    yield Resource(
+        title, binding_identity(request.exchange, message), rpc_methods.BIND, constant_request_factory(request)
+    )
 
 
 def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bool) -> Iterator[Resource]:
     """Yield a durable queue, as ``queue.declare`` would create it."""
     if is_topic:
         raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
-    check_name(key := own_name(name))
+    check_name(key := to_broker_name(name))
     declared = declarations.parse_queue_declaration(name, True, False, False, dict(queue.arguments))
-    declared = declarations.with_default_type(declared, default_type)
+    declared = declarations.with_default_queue_type(declared, default_type)
     settings = {"amqp_settings": declared.label}
     yield Resource(
-        f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, partial(queue_creation, key, declared), settings
+        f"queue {name}",
+        ("topic", key),
+        rpc_methods.CREATE_TOPIC,
+        partial(create_topic_request, key, declared),
+        settings,
     )
 
 
@@ -233,7 +245,9 @@ def _topic_resources(name: str, topic: TopicDefinition, *, holds_dead_letters: b
     TOPIC_SETTINGS.write({"retention_ms": 0} | topic.settings if holds_dead_letters else topic.settings, request)
     stated = {key: value for key, value in topic.settings.items() if value or not TOPIC_SETTINGS[key].zero_is_default}
     stated |= {key: count for key, count in (("partitions", topic.partitions), ("replicas", topic.replicas)) if count}
-    yield Resource(f"topic {name}", ("topic", name), rpc_methods.CREATE_TOPIC, constant_request(request), stated)
+    yield Resource(
+        f"topic {name}", ("topic", name), rpc_methods.CREATE_TOPIC, constant_request_factory(request), stated
+    )
     for group, settings in topic.queue_groups.items():
         check_name(group, "group", "a group")
         message = request.queue_groups.add(name=group).settings
@@ -242,6 +256,6 @@ def _topic_resources(name: str, topic: TopicDefinition, *, holds_dead_letters: b
             f"queue group {group} of topic {name}",
             ("group", name, group),
             rpc_methods.SET_GROUP,
-            constant_request(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
+            constant_request_factory(queue_pb2.SetGroupRequest(topic=name, group=group, settings=message)),
             {key: value for key, value in settings.items() if value or not QUEUE_GROUP_SETTINGS[key].zero_is_default},
         )

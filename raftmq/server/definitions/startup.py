@@ -13,7 +13,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext
-from raftmq.server.definitions.apply import State, apply_resources
+from raftmq.server.definitions.apply import ResourceState, apply_resources
 from raftmq.server.definitions.resource_loader import Resource
 
 PAUSE_FIRST_S = 0.25
@@ -46,11 +46,11 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
             failure = str(error) if isinstance(error, RaftmqError) else repr(error)
         else:
             for result in results:
-                if result.state is State.CREATED:
+                if result.state is ResourceState.CREATED:
                     _log.info("definition created", resource=result.resource.title)
-                elif result.state is State.DIFFERENT:
+                elif result.state is ResourceState.DIFFERENT:
                     _log.warning("definition differs", resource=result.resource.title, differences=result.detail)
-            failed = [result for result in results if result.state is State.FAILED]
+            failed = [result for result in results if result.state is ResourceState.FAILED]
             if not failed:
                 _log.info("definitions applied")
                 return

@@ -11,7 +11,7 @@ from raftmq.common.virtual_hosts import VirtualHost, local_name, prefix_of
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import NotFound
-from raftmq.node.io_interfaces import DiskLevel
+from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.observe.node_components import NodeParts
@@ -49,12 +49,12 @@ class ClusterView:
         (vhost,) = self.vhosts.values()
         return vhost
 
-    def covers_queue(self, key: str) -> bool:
+    def is_queue_in_scope(self, key: str) -> bool:
         """Return whether a topic is in one of the `vhosts`, and is not its internal queue of delayed messages."""
         return prefix_of(key) in self.vhosts and local_name(key) != DELAYED_MESSAGES
 
     def has_disk_alarm(self, node: NodeId) -> bool:
-        return not self.image.nodes[node].fenced and self.core.replicas.disk_level_of(node) is not DiskLevel.AMPLE
+        return not self.image.nodes[node].fenced and self.core.replicas.disk_level_of(node) is not DiskSpaceLevel.AMPLE
 
     def node_name(self, node: int) -> str:
         return f"{self.parts.config.cluster.cluster}@node-{node}"

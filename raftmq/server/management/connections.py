@@ -12,7 +12,7 @@ from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnectionsRequest
 
 
-async def _connections(view: ClusterView) -> list[Connection]:
+async def _fetch_amqp_connections(view: ClusterView) -> list[Connection]:
     request = ListConnectionsRequest(protocol="amqp", limit=ROWS_MAX, sort_by="id", include_channels=True)
     connections: dict[str, Connection] = {}
     while True:
@@ -25,17 +25,20 @@ async def _connections(view: ClusterView) -> list[Connection]:
             ]
 
 
-async def _channels(view: ClusterView) -> list[tuple[Row, Channel]]:
+async def _fetch_channels(view: ClusterView) -> list[tuple[Row, Channel]]:
     """Return each channel together with the row of its connection."""
     rows = [
         (_connection_row(view, connection), connection.channels)
-        async for connection in iterate_with_pauses(await _connections(view))
+        async for connection in iterate_with_pauses(await _fetch_amqp_connections(view))
     ]
     return [(row, channel) for row, channels in rows for channel in channels]
 
 
 async def connection_rows(view: ClusterView) -> list[Row]:
-    return [_connection_row(view, connection) async for connection in iterate_with_pauses(await _connections(view))]
+    return [
+        _connection_row(view, connection)
+        async for connection in iterate_with_pauses(await _fetch_amqp_connections(view))
+    ]
 
 
 def _connection_row(view: ClusterView, connection: Connection) -> Row:
@@ -60,7 +63,7 @@ def _connection_row(view: ClusterView, connection: Connection) -> Row:
 
 async def channel_rows(view: ClusterView, connection_name: str = "") -> list[Row]:
     """Return all channels, or those of one connection."""
-    channels = iterate_with_pauses(await _channels(view))
+    channels = iterate_with_pauses(await _fetch_channels(view))
     return [_channel_row(row, channel) async for row, channel in channels if connection_name in ("", row["name"])]
 
 
@@ -68,7 +71,7 @@ async def get_channel(view: ClusterView, name: str) -> Row:
     rows = [
         _channel_row(row, channel)
         | {"consumer_details": [_consumer_row(row, channel, consumer) for consumer in channel.consumers]}
-        for row, channel in await _channels(view)
+        for row, channel in await _fetch_channels(view)
         if _channel_name(row, channel) == name
     ]
     return require_one(rows, "channel")
@@ -95,7 +98,7 @@ def _channel_row(connection: Row, channel: Channel) -> Row:
 
 
 async def consumer_rows(view: ClusterView) -> list[Row]:
-    channels = iterate_with_pauses(await _channels(view))
+    channels = iterate_with_pauses(await _fetch_channels(view))
     return [_consumer_row(row, channel, consumer) async for row, channel in channels for consumer in channel.consumers]
 
 

@@ -26,30 +26,30 @@ _ALIASES = {
 _UNIT_DAYS = {"days": 1, "weeks": 7, "months": 30, "years": 365}
 
 
-def _check(is_well: bool, reason: str, **details: object) -> Row:
+def _ok_or_raise(is_well: bool, reason: str, **details: object) -> Row:
     if not is_well:
         raise ApiError(503, status="failed", reason=reason, **details)
     return {"status": "ok"}
 
 
-async def readiness(view: ClusterView) -> Row:
+async def check_readiness(view: ClusterView) -> Row:
     """Check that this node is ready to serve clients, as /readyz does."""
-    return _check(not view.parts.unready_reasons(), "this node is not ready: /readyz has the details")
+    return _ok_or_raise(not view.parts.unready_reasons(), "this node is not ready: /readyz has the details")
 
 
-async def aliveness(view: ClusterView) -> Row:
+async def check_aliveness(view: ClusterView) -> Row:
     """Check that this node is ready and reaches the controller leader. Unlike RabbitMQ's test, it publishes nothing."""
-    await readiness(view)
-    return _check(await view.core.controller.catch_up(CONFIRM_MS), "this node cannot reach the controller leader")
+    await check_readiness(view)
+    return _ok_or_raise(await view.core.controller.catch_up(CONFIRM_MS), "this node cannot reach the controller leader")
 
 
-async def alarms(view: ClusterView, *, is_local: bool = False) -> Row:
+async def check_disk_alarms(view: ClusterView, *, is_local: bool = False) -> Row:
     """Check that no node, or only this one, rejects messages for lack of disk space."""
     nodes = [node for node in view.image.nodes if node == view.parts.config.node_id or not is_local]
-    return _check(not any(map(view.has_disk_alarm, nodes)), "a node is low on disk space")
+    return _ok_or_raise(not any(map(view.has_disk_alarm, nodes)), "a node is low on disk space")
 
 
-async def quorum_critical(view: ClusterView) -> Row:
+async def check_quorum_critical(view: ClusterView) -> Row:
     """Check that the metadata and every replicated partition would keep an in-sync majority if this host stopped, with
     all its processes. As in RabbitMQ, a cluster of one host passes.
     """
@@ -68,19 +68,21 @@ async def quorum_critical(view: ClusterView) -> Row:
         for _, partition in image.partitions()
         if len(partition.replicas) > 1
     )
-    _check(not is_needed, "a queue would lose its quorum if this node stopped")
+    _ok_or_raise(not is_needed, "a queue would lose its quorum if this node stopped")
     metadata = replicas.group(CONTROLLER_GROUP)
     voters = [] if metadata is None or stopping == image.nodes.keys() else [voter.node for voter in metadata.voters()]
-    return _check(not needs_host(CONTROLLER_GROUP, voters), "the metadata would lose its quorum if this node stopped")
+    return _ok_or_raise(
+        not needs_host(CONTROLLER_GROUP, voters), "the metadata would lose its quorum if this node stopped"
+    )
 
 
-async def certificate_expiration(view: ClusterView, within: str, unit: str) -> Row:
+async def check_certificate_expiration(view: ClusterView, within: str, unit: str) -> Row:
     """Check that the certificates of this node's listeners stay valid for the given time."""
     if not (within.isdecimal() and len(within) < 10 and unit in _UNIT_DAYS):
         raise InvalidArgument(f"the time must be a number, followed by one of {', '.join(_UNIT_DAYS)}")
     until_s = time.time() + int(within) * _UNIT_DAYS[unit] * 86_400
     expires = any(0 < listener.security.expires_s() < until_s for listener in view.parts.listeners)
-    return _check(not expires, "a certificate of this node expires within that time")
+    return _ok_or_raise(not expires, "a certificate of this node expires within that time")
 
 
 def listeners(view: ClusterView) -> Iterator[Row]:
@@ -95,21 +97,21 @@ def listeners(view: ClusterView) -> Iterator[Row]:
                 yield {"node": node, "protocol": name, "ip_address": listener.host, "port": port}
 
 
-async def port_listener(view: ClusterView, text: str) -> Row:
+async def check_port_listener(view: ClusterView, text: str) -> Row:
     """Check that this node is ready and listens on a port."""
     if not (text.isdecimal() and len(text) <= len("65535")):
         raise InvalidArgument("the port must be a number")
-    await readiness(view)
+    await check_readiness(view)
     port = int(text)
     ports = sorted({listener["port"] for listener in listeners(view)})
-    return _check(port in ports, "this node has no such listener", missing=port, ports=ports) | {"port": port}
+    return _ok_or_raise(port in ports, "this node has no such listener", missing=port, ports=ports) | {"port": port}
 
 
-async def protocol_listener(view: ClusterView, text: str) -> Row:
+async def check_protocol_listener(view: ClusterView, text: str) -> Row:
     """Check that this node is ready and listens for every protocol in a comma-separated list."""
-    await readiness(view)
+    await check_readiness(view)
     protocols = sorted({listener["protocol"] for listener in listeners(view)})
     wanted = {_ALIASES.get(name, name) for name in map(str.strip, text.lower().split(","))}
     missing = sorted(wanted.difference(protocols))
-    result = _check(not missing, "this node has no such listener", missing=missing, protocols=protocols)
+    result = _ok_or_raise(not missing, "this node has no such listener", missing=missing, protocols=protocols)
     return result | {"protocols": protocols}

@@ -33,14 +33,14 @@ async def sort_and_paginate(rows: list[Row], query: Mapping[str, str]) -> list[R
     if query.get("sort_reverse") == "true":
         rows = rows[::-1]
     if "page" not in query:
-        return [with_columns(row, query) async for row in iterate_with_pauses(rows)]
-    page = _number(query, "page", 1, 2**31)
-    size = _number(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
+        return [select_columns(row, query) async for row in iterate_with_pauses(rows)]
+    page = _parse_int_parameter(query, "page", 1, 2**31)
+    size = _parse_int_parameter(query, "page_size", PAGE_SIZE, PAGE_SIZE_MAX)
     matches = await _filter_by_name(rows, query.get("name", ""), is_regex=query.get("use_regex") == "true")
     page_count = -(-len(matches) // size)
     if page > max(1, page_count):
         raise ApiError(400, error="page_out_of_range", reason=f"page must be at most {max(1, page_count)}")
-    items = [with_columns(row, query) for row in matches[(page - 1) * size : page * size]]
+    items = [select_columns(row, query) for row in matches[(page - 1) * size : page * size]]
     return {
         "filtered_count": len(matches),
         "item_count": len(items),
@@ -52,7 +52,7 @@ async def sort_and_paginate(rows: list[Row], query: Mapping[str, str]) -> list[R
     }
 
 
-def _number(query: Mapping[str, str], name: str, default: int, most: int) -> int:
+def _parse_int_parameter(query: Mapping[str, str], name: str, default: int, most: int) -> int:
     with suppress(ValueError):
         if 1 <= (number := int(query.get(name, default))) <= most:
             return number
@@ -70,7 +70,7 @@ async def _filter_by_name(rows: list[Row], text: str, *, is_regex: bool) -> list
     return [row async for row in iterate_with_pauses(rows) if pattern.search(row.get("name", ""))]
 
 
-def _value(row: Any, path: list[str]) -> Any:
+def _value_at_path(row: Any, path: list[str]) -> Any:
     for key in path:
         if not isinstance(row, dict) or key not in row:
             return _MISSING
@@ -79,7 +79,7 @@ def _value(row: Any, path: list[str]) -> Any:
 
 
 def _sort_key(path: list[str], row: Row) -> tuple[int, Any]:
-    value = _value(row, path)
+    value = _value_at_path(row, path)
     if isinstance(value, int | float):
         return (1, value)
     if isinstance(value, str):
@@ -87,13 +87,13 @@ def _sort_key(path: list[str], row: Row) -> tuple[int, Any]:
     return (0, 0)
 
 
-def with_columns(row: Row, query: Mapping[str, str]) -> Row:
+def select_columns(row: Row, query: Mapping[str, str]) -> Row:
     """Return the fields that the parameter `columns` lists, such as "name,arguments.x-max-length", or else all."""
     if not query.get("columns"):
         return row
     chosen: Row = {}
     for path in (column.split(".") for column in query["columns"].split(",")[:COLUMNS_MAX]):
-        if (value := _value(row, path)) is not _MISSING:
+        if (value := _value_at_path(row, path)) is not _MISSING:
             parent = chosen
             for key in path[:-1]:
                 parent = parent.setdefault(key, {})

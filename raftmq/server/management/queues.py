@@ -19,7 +19,7 @@ from raftmq.core.metadata.streams import is_stream
 from raftmq.errors import Unavailable
 from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
-from raftmq.protocols.amqp.declarations import from_label
+from raftmq.protocols.amqp.declarations import parse_stored_declaration
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.server.management.pagination import sort_and_paginate
@@ -35,17 +35,17 @@ async def list_queues(view: ClusterView) -> list[Row] | Row:
     """
     listing = await sort_and_paginate(await queue_rows(view), view.query)
     if isinstance(listing, dict) and view.query.get("name"):
-        _require_counts(listing["items"])
+        _require_message_counts(listing["items"])
     return listing
 
 
 async def get_queue(view: ClusterView, name: str) -> Row:
     row = require_one(await queue_rows(view, name), "queue")
-    _require_counts([row])
+    _require_message_counts([row])
     return row
 
 
-def _require_counts(rows: list[Row]) -> None:
+def _require_message_counts(rows: list[Row]) -> None:
     if any(row.get("state") == DOWN for row in rows):
         raise Unavailable("the number of messages is unknown, because a queue has no reachable leader: try again")
 
@@ -53,7 +53,7 @@ def _require_counts(rows: list[Row]) -> None:
 async def queue_rows(view: ClusterView, name: str = "") -> list[Row]:
     """Return the queues that the caller may see, or only the one with this name, sorted by virtual host and name."""
     key = view.vhost.broker_name(name) if name else ""
-    rows = [*await _durable(view, key), *await _streams(view, key)]
+    rows = [*await _durable_queue_rows(view, key), *await _stream_rows(view, key)]
     if not (name and rows):
         request = queue_pb2.ListTemporaryQueuesRequest(name_contains=name)
         for queue in (await view.client.call(rpc_methods.LIST_TEMPORARY_QUEUES, request)).queues:
@@ -63,7 +63,7 @@ async def queue_rows(view: ClusterView, name: str = "") -> list[Row]:
     return sorted(rows, key=itemgetter("vhost", "name"))
 
 
-async def _durable(view: ClusterView, topic: str) -> list[Row]:
+async def _durable_queue_rows(view: ClusterView, topic: str) -> list[Row]:
     request = monitoring_pb2.ListQueueActivityRequest(topic=topic, limit=ROWS_MAX)
     groups: list[monitoring_pb2.QueueActivity] = []
     silent: set[int] = set()
@@ -75,7 +75,7 @@ async def _durable(view: ClusterView, topic: str) -> list[Row]:
         if request.skip >= response.total:
             break
     groups.sort(key=lambda group: (group.group == AMQP, _ready(group) + group.leased))
-    chosen = {group.topic: group for group in groups if view.covers_queue(group.topic)}
+    chosen = {group.topic: group for group in groups if view.is_queue_in_scope(group.topic)}
     return [
         _durable_row(view, record, group, silent)
         async for group in iterate_with_pauses(chosen.values())
@@ -83,12 +83,12 @@ async def _durable(view: ClusterView, topic: str) -> list[Row]:
     ]
 
 
-async def _streams(view: ClusterView, topic: str) -> list[Row]:
+async def _stream_rows(view: ClusterView, topic: str) -> list[Row]:
     records = view.image.topics
     keys = [
         key
         async for key in iterate_with_pauses([topic] if topic else records)
-        if key in records and is_stream(records[key].settings) and view.covers_queue(key)
+        if key in records and is_stream(records[key].settings) and view.is_queue_in_scope(key)
     ]
     rows = []
     for start in range(0, len(keys), ROWS_MAX):
@@ -96,10 +96,12 @@ async def _streams(view: ClusterView, topic: str) -> list[Row]:
         response = await view.client.call(rpc_methods.LIST_TOPIC_ACTIVITY, request)
         async for stream in iterate_with_pauses(response.topics):
             consumers = 0 if view.parts.amqp is None else view.parts.amqp.node.queues.consumers(stream.topic)
-            counts = _counts(stream.records, 0, consumers) if stream.counted_partitions else {"state": DOWN}
+            counts = (
+                _message_count_fields(stream.records, 0, consumers) if stream.counted_partitions else {"state": DOWN}
+            )
             rates = {"publish_details": stream.records_in_per_s, "deliver_get_details": stream.records_out_per_s}
             stats = {name: {"rate": rate} for name, rate in (rates | {"ack_details": 0.0}).items()}
-            rows.append(_declared_row(view, records[stream.topic]) | counts | {"message_stats": stats})
+            rows.append(_declaration_fields(view, records[stream.topic]) | counts | {"message_stats": stats})
     return rows
 
 
@@ -107,19 +109,19 @@ def _ready(group: monitoring_pb2.QueueActivity) -> int:
     return group.ready + group.unseen + group.waiting
 
 
-def _counts(ready: int, unacknowledged: int, consumers: int) -> Row:
+def _message_count_fields(ready: int, unacknowledged: int, consumers: int) -> Row:
     counts = dict(zip(COUNTS, (ready + unacknowledged, ready, unacknowledged), strict=True))
     return {"state": "running", **counts, "consumers": consumers}
 
 
-def _declared_row(view: ClusterView, topic: TopicRecord) -> Row:
+def _declaration_fields(view: ClusterView, topic: TopicRecord) -> Row:
     declared = effective_declaration(topic).original
     policy = topic.policy
     leader = view.core.replicas.leader_of(topic.partitions[0].group)
     return {
         "name": declared.name,
         "vhost": view.vhosts[prefix_of(topic.name)].name,
-        "type": queue_type(declared.arguments) if from_label(topic.settings.amqp_settings) else QUORUM,
+        "type": queue_type(declared.arguments) if parse_stored_declaration(topic.settings.amqp_settings) else QUORUM,
         "durable": True,
         "auto_delete": False,
         "exclusive": False,
@@ -134,14 +136,14 @@ def _declared_row(view: ClusterView, topic: TopicRecord) -> Row:
 def _durable_row(
     view: ClusterView, topic: TopicRecord, group: monitoring_pb2.QueueActivity, silent: Collection[int]
 ) -> Row:
-    row = _declared_row(view, topic)
+    row = _declaration_fields(view, topic)
     leaders = [view.core.replicas.leader_of(partition.group) for partition in topic.partitions]
     if any(leader is None or leader[0] in silent for leader in leaders):
         return row | {"state": DOWN}
     rates = {"publish_details": {"rate": group.published_per_s}, "ack_details": {"rate": group.acknowledged_per_s}}
     # Deliveries have no rate of their own. KEDA reads it as the speed of the consumers.
     rates["deliver_get_details"] = rates["ack_details"]
-    return row | _counts(_ready(group), group.leased, group.consumers) | {"message_stats": rates}
+    return row | _message_count_fields(_ready(group), group.leased, group.consumers) | {"message_stats": rates}
 
 
 def _transient_row(view: ClusterView, vhost: VirtualHost, queue: queue_pb2.TemporaryQueue) -> Row:
@@ -155,5 +157,5 @@ def _transient_row(view: ClusterView, vhost: VirtualHost, queue: queue_pb2.Tempo
         "arguments": {},
         "node": view.node_name(queue.node_id),
         "message_bytes_ready": queue.ready_bytes,
-        **_counts(queue.ready, 0, queue.consumers),
+        **_message_count_fields(queue.ready, 0, queue.consumers),
     }

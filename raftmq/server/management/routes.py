@@ -19,14 +19,14 @@ from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
-from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
 from raftmq.server.management import connections, health, queues, status, topology, users
 from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, require_one
-from raftmq.server.management.pagination import encode_json, sort_and_paginate, with_columns
-from raftmq.server.observe.authentication import caller_of
+from raftmq.server.management.pagination import encode_json, select_columns, sort_and_paginate
+from raftmq.server.observe.authentication import authenticate_request
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames, is_private
 from raftmq.server.observe.node_components import NodeParts
@@ -44,7 +44,7 @@ def _matching_rows(rows: list[Row], fields: tuple[str, ...], names: tuple[str, .
     return [row for row in rows if all(row[field] == value for field, value in (wanted | fixed).items())]
 
 
-def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
+def _list_handler(rows: Rows, *fields: str, **fixed: str) -> Handler:
     """Return a handler for a list endpoint. It returns the objects whose `fields` equal the URL's path parameters, and
     whose other fields have the values in `fixed`.
     """
@@ -55,7 +55,7 @@ def _list(rows: Rows, *fields: str, **fixed: str) -> Handler:
     return handle
 
 
-def _list_of(rows: Callable[[ClusterView, str], Awaitable[list[Row]]]) -> Handler:
+def _child_list_handler(rows: Callable[[ClusterView, str], Awaitable[list[Row]]]) -> Handler:
     """Return a handler that lists what belongs to the object that the URL names."""
 
     async def handle(view: ClusterView, name: str) -> object:
@@ -95,65 +95,65 @@ _EMPTY_LISTS = (
 )  # fmt: skip
 _LISTS: Mapping[str, Handler] = {
     "queues": queues.list_queues,
-    "exchanges": _list(topology.exchange_rows),
-    "bindings": _list(_BINDINGS),
-    "policies": _list(topology.policy_rows),
-    "operator-policies": _list(_OPERATOR_POLICIES),
-    "consumers": _list(connections.consumer_rows),
+    "exchanges": _list_handler(topology.exchange_rows),
+    "bindings": _list_handler(_BINDINGS),
+    "policies": _list_handler(topology.policy_rows),
+    "operator-policies": _list_handler(_OPERATOR_POLICIES),
+    "consumers": _list_handler(connections.consumer_rows),
 }
 ROUTES: Mapping[str, Handler] = {
     **_LISTS,
     **{f"{path}/VHOST": handler for path, handler in _LISTS.items()},
     "definitions": topology.definitions,
-    "definitions/VHOST": topology.vhost_definitions,
+    "definitions/VHOST": topology.export_vhost_definitions,
     "overview": status.overview,
-    "feature-flags": _list(status.feature_flags),
+    "feature-flags": _list_handler(status.feature_flags),
     "cluster-name": _cluster_name,
     "whoami": _who_am_i,
-    "nodes": _list(status.node_rows),
+    "nodes": _list_handler(status.node_rows),
     "nodes/NAME": _single_object_handler(status.node_rows, "node"),
-    "vhosts": _list(status.vhost_rows),
+    "vhosts": _list_handler(status.vhost_rows),
     "vhosts/VHOST": _single_object_handler(status.vhost_rows, "virtual host"),
-    "connections": _list(connections.connection_rows),
+    "connections": _list_handler(connections.connection_rows),
     "connections/NAME": _single_object_handler(connections.connection_rows, "connection"),
-    "connections/username/NAME": _list(connections.connection_rows, "user"),
-    "connections/NAME/channels": _list_of(connections.channel_rows),
-    "vhosts/VHOST/connections": _list(connections.connection_rows),
-    "channels": _list(connections.channel_rows),
+    "connections/username/NAME": _list_handler(connections.connection_rows, "user"),
+    "connections/NAME/channels": _child_list_handler(connections.channel_rows),
+    "vhosts/VHOST/connections": _list_handler(connections.connection_rows),
+    "channels": _list_handler(connections.channel_rows),
     "channels/NAME": connections.get_channel,
-    "vhosts/VHOST/channels": _list(connections.channel_rows),
-    "users": _list(users.user_rows),
-    "users/without-permissions": _list(users.users_without_permissions),
+    "vhosts/VHOST/channels": _list_handler(connections.channel_rows),
+    "users": _list_handler(users.user_rows),
+    "users/without-permissions": _list_handler(users.users_without_permissions),
     "users/NAME": _single_object_handler(users.user_rows, "user"),
-    "users/NAME/permissions": _list_of(users.permission_rows),
-    "permissions": _list(users.permission_rows),
+    "users/NAME/permissions": _child_list_handler(users.permission_rows),
+    "permissions": _list_handler(users.permission_rows),
     "permissions/VHOST/NAME": _single_object_handler(users.permission_rows, "permission", "user"),
-    "vhosts/VHOST/permissions": _list(users.permission_rows),
-    "parameters": _list(topology.parameter_rows),
-    "parameters/NAME": _list(topology.parameter_rows, "component"),
-    "parameters/NAME/VHOST": _list(topology.parameter_rows, "component"),
+    "vhosts/VHOST/permissions": _list_handler(users.permission_rows),
+    "parameters": _list_handler(topology.parameter_rows),
+    "parameters/NAME": _list_handler(topology.parameter_rows, "component"),
+    "parameters/NAME/VHOST": _list_handler(topology.parameter_rows, "component"),
     "parameters/NAME/VHOST/NAME": _single_object_handler(topology.parameter_rows, "parameter", "component", "name"),
     **dict.fromkeys(_EMPTY_LISTS, _empty_list),
     "queues/VHOST/NAME": queues.get_queue,
-    "queues/VHOST/NAME/bindings": _list(_BINDINGS, "destination", destination_type="queue"),
+    "queues/VHOST/NAME/bindings": _list_handler(_BINDINGS, "destination", destination_type="queue"),
     "exchanges/VHOST/NAME": _single_object_handler(topology.exchange_rows, "exchange"),
-    "exchanges/VHOST/NAME/bindings/source": _list(_BINDINGS, "source"),
-    "exchanges/VHOST/NAME/bindings/destination": _list(_BINDINGS, "destination", destination_type="exchange"),
-    "bindings/VHOST/e/NAME/q/NAME": _list(_BINDINGS, "source", "destination", destination_type="queue"),
-    "bindings/VHOST/e/NAME/e/NAME": _list(_BINDINGS, "source", "destination", destination_type="exchange"),
+    "exchanges/VHOST/NAME/bindings/source": _list_handler(_BINDINGS, "source"),
+    "exchanges/VHOST/NAME/bindings/destination": _list_handler(_BINDINGS, "destination", destination_type="exchange"),
+    "bindings/VHOST/e/NAME/q/NAME": _list_handler(_BINDINGS, "source", "destination", destination_type="queue"),
+    "bindings/VHOST/e/NAME/e/NAME": _list_handler(_BINDINGS, "source", "destination", destination_type="exchange"),
     "policies/VHOST/NAME": _single_object_handler(topology.policy_rows, "policy"),
     "operator-policies/VHOST/NAME": _single_object_handler(_OPERATOR_POLICIES, "operator policy"),
-    "aliveness-test/VHOST": health.aliveness,
-    "healthchecks/node": health.readiness,
-    "health/checks/virtual-hosts": health.readiness,
-    "health/checks/is-in-service": health.readiness,
-    "health/checks/ready-to-serve-clients": health.readiness,
-    "health/checks/alarms": health.alarms,
-    "health/checks/local-alarms": partial(health.alarms, is_local=True),
-    "health/checks/node-is-quorum-critical": health.quorum_critical,
-    "health/checks/port-listener/NAME": health.port_listener,
-    "health/checks/protocol-listener/NAME": health.protocol_listener,
-    "health/checks/certificate-expiration/NAME/NAME": health.certificate_expiration,
+    "aliveness-test/VHOST": health.check_aliveness,
+    "healthchecks/node": health.check_readiness,
+    "health/checks/virtual-hosts": health.check_readiness,
+    "health/checks/is-in-service": health.check_readiness,
+    "health/checks/ready-to-serve-clients": health.check_readiness,
+    "health/checks/alarms": health.check_disk_alarms,
+    "health/checks/local-alarms": partial(health.check_disk_alarms, is_local=True),
+    "health/checks/node-is-quorum-critical": health.check_quorum_critical,
+    "health/checks/port-listener/NAME": health.check_port_listener,
+    "health/checks/protocol-listener/NAME": health.check_protocol_listener,
+    "health/checks/certificate-expiration/NAME/NAME": health.check_certificate_expiration,
 }
 """The handlers by their path below /api. VHOST and NAME stand for one percent-encoded segment."""
 
@@ -162,7 +162,7 @@ class ManagementApi:
     """Serves the management API on one node."""
 
     def __init__(self, parts: NodeParts) -> None:
-        self._parts = parts
+        self._node_parts = parts
         self._host_names = HostNames(parts)
 
     def add_routes(self, routes: web.UrlDispatcher) -> None:
@@ -174,15 +174,15 @@ class ManagementApi:
             routes.add_route(method, "/api/{unknown:(?!session$).*}", self._respond)
 
     async def _respond(self, request: web.Request) -> web.Response:
-        if (core := self._parts.node_core) is None:
-            return await self._response(request)
+        if (core := self._node_parts.node_core) is None:
+            return await self._build_response(request)
         host = request.remote or ""
-        return await Flow(core.scheduler, client_at(host), f"http {host}").run(self._response(request))
+        return await Flow(core.scheduler, client_name_for_host(host), f"http {host}").run(self._build_response(request))
 
-    async def _response(self, request: web.Request) -> web.Response:
+    async def _build_response(self, request: web.Request) -> web.Response:
         headers = {**NO_STORE, "X-Content-Type-Options": "nosniff"}
         try:
-            code, body = 200, await self._result(request)
+            code, body = 200, await self._dispatch_to_handler(request)
         except ApiError as error:
             code = error.status
             body = error.body
@@ -195,10 +195,10 @@ class ManagementApi:
             headers["Allow"] = "GET, HEAD"
         return web.Response(status=code, text=await encode_json(body), content_type=JSON, headers=headers)
 
-    async def _result(self, request: web.Request) -> object:
+    async def _dispatch_to_handler(self, request: web.Request) -> object:
         if request.method not in ("GET", "HEAD"):
             raise ApiError(405, error="method_not_allowed", reason="the method must be GET: this API is read-only")
-        self._check_host(request)
+        self._check_host_header(request)
         view = await self._view(request)
         segments = [unquote(segment) for segment in request.rel_url.raw_path.strip("/").split("/")[1:] if segment]
         for path, handler in ROUTES.items():
@@ -209,13 +209,13 @@ class ManagementApi:
                     view = _narrow_to_vhost(view, segments[words.index("VHOST")])
                 result = await handler(view, *(given for word, given in pairs if word == "NAME"))
                 return (
-                    with_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
+                    select_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
                 )
         raise NotFound("raftmq does not support this path of the management API")
 
-    def _check_host(self, request: web.Request) -> None:
+    def _check_host_header(self, request: web.Request) -> None:
         """Raise PermissionDenied if the request may come from another web site's page, through DNS rebinding."""
-        if request.secure or self._parts.config.cluster.permissions is not None:
+        if request.secure or self._node_parts.config.cluster.permissions is not None:
             return
         if not (self._host_names.is_own(request.host) or is_private(request.host)):
             raise PermissionDenied(
@@ -228,11 +228,13 @@ class ManagementApi:
 
         The call that lists the caller's virtual hosts also rejects a caller who has not logged in.
         """
-        parts = self._parts
-        core = self._parts.node_core
+        parts = self._node_parts
+        core = self._node_parts.node_core
         if core is None or not parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
-        client = ClientContext(core.dispatcher, parts.counts, request.remote or "", await caller_of(request, parts))
+        client = ClientContext(
+            core.dispatcher, parts.counts, request.remote or "", await authenticate_request(request, parts)
+        )
         usable = await client.call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
         vhosts = {vhost.prefix: VirtualHost(vhost.name) for vhost in usable.virtual_hosts}
         return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)

@@ -76,7 +76,7 @@ async def vhost_rows(view: ClusterView) -> list[Row]:
 async def node_rows(view: ClusterView) -> list[Row]:
     """Return the nodes. Those that respond also have their memory, disk space and uptime."""
     response = await view.client.call(rpc_methods.GET_HISTORY, monitoring_pb2.GetHistoryRequest())
-    usages = {usage.node_id: _usage(usage) for usage in response.usages}
+    usages = {usage.node_id: _node_usage_fields(usage) for usage in response.usages}
     return [
         {
             "name": view.node_name(number),
@@ -91,7 +91,7 @@ async def node_rows(view: ClusterView) -> list[Row]:
     ]
 
 
-def _usage(usage: monitoring_pb2.NodeUsage) -> Row:
+def _node_usage_fields(usage: monitoring_pb2.NodeUsage) -> Row:
     uptime_ms = max(0, int(time.time() * 1000) - usage.started.ToMilliseconds())
     disk = {"disk_free": usage.disk_free_bytes} if usage.disk_bytes else {}  # Both are 0 until they are measured.
     return {"mem_used": usage.memory_bytes, "uptime": uptime_ms, **disk}

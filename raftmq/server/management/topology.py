@@ -18,7 +18,7 @@ from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.queue_groups import find
 from raftmq.core.metadata.streams import is_stream
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
-from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of
+from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_declaration_of
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
@@ -39,7 +39,7 @@ async def _amqp_queues(view: ClusterView) -> list[TopicRecord]:
         topic
         async for key, topic in iterate_with_pauses(sorted(view.image.topics.items()))
         if (is_stream(topic.settings) or find(view.image, topic.topic_id, AMQP) is not None)
-        and view.covers_queue(key)
+        and view.is_queue_in_scope(key)
         and view.client.may_see(Resource.TOPIC, key)
     ]
 
@@ -53,9 +53,11 @@ async def exchange_rows(view: ClusterView) -> list[Row]:
     }
     async for key, exchange in iterate_with_pauses(view.image.exchanges.items()):
         if _is_visible(view, Resource.EXCHANGE, key):
-            row = _exchange_row(view.vhosts[prefix_of(key)].name, exchange_of(exchange))
+            row = _exchange_row(view.vhosts[prefix_of(key)].name, exchange_declaration_of(exchange))
             if exchange.alternate:
-                row["arguments"]["alternate-exchange"] = exchange_of(view.image.exchanges[exchange.alternate]).name
+                row["arguments"]["alternate-exchange"] = exchange_declaration_of(
+                    view.image.exchanges[exchange.alternate]
+                ).name
             if exchange.policy is not None:
                 row["policy"] = exchange.policy.name
             rows[row["vhost"], row["name"]] = row
@@ -78,7 +80,7 @@ async def binding_rows(view: ClusterView) -> list[Row]:
         if not _is_visible(view, Resource.EXCHANGE, key):
             continue
         vhost = view.vhosts[prefix_of(key)].name
-        source = exchange_of(exchange).name
+        source = exchange_declaration_of(exchange).name
         async for binding in iterate_with_pauses(exchange.bindings):
             if binding.label.startswith(SNS):
                 continue  # RabbitMQ's format cannot express its filter
@@ -87,12 +89,16 @@ async def binding_rows(view: ClusterView) -> list[Row]:
                     _binding_row(vhost, source, effective_declaration(image.topics[binding.topic]).name, binding)
                 )
             elif binding.exchange and _is_visible(view, Resource.EXCHANGE, binding.exchange):
-                rows.append(_binding_row(vhost, source, exchange_of(image.exchanges[binding.exchange]).name, binding))
+                rows.append(
+                    _binding_row(
+                        vhost, source, exchange_declaration_of(image.exchanges[binding.exchange]).name, binding
+                    )
+                )
     return rows
 
 
 def _binding_row(vhost: str, source: str, destination: str, binding: Binding) -> Row:
-    key, arguments = _as_bound(binding)
+    key, arguments = _routing_key_and_arguments(binding)
     return {
         "source": source,
         "vhost": vhost,
@@ -104,21 +110,21 @@ def _binding_row(vhost: str, source: str, destination: str, binding: Binding) ->
     }
 
 
-def _as_bound(binding: Binding) -> tuple[str, Row]:
-    """Convert a stored binding back to its AMQP routing key and arguments (see ``declarations.binding_of``)."""
+def _routing_key_and_arguments(binding: Binding) -> tuple[str, Row]:
+    """Convert a stored binding back to its AMQP routing key and arguments (see ``declarations.build_binding``)."""
     key = binding.routing_key
     arguments = Row()
     with suppress(ValueError, TypeError, AttributeError, RecursionError):  # users can write any label
         label = json.loads(binding.label or "{}")
         key, arguments = str(label.get("key", key)), {**label.get("arguments", {})}
     if binding.headers:
-        headers = {name: _header_value(value) for name, value in binding.headers if name != "x-match"}
+        headers = {name: _decode_header_value(value) for name, value in binding.headers if name != "x-match"}
         with_x = "-with-x" if any(name.startswith("x-") for name in headers) else ""
         arguments |= headers | {"x-match": ("any" if binding.any else "all") + with_x}
     return key, arguments
 
 
-def _header_value(value: bytes) -> object:
+def _decode_header_value(value: bytes) -> object:
     """Decode a header value from a stored binding of a headers exchange, for the JSON response.
 
     A header without a value becomes "undefined", as in RabbitMQ's exports.
@@ -199,7 +205,7 @@ async def definitions(view: ClusterView) -> Row:
     }
 
 
-async def vhost_definitions(view: ClusterView) -> Row:
+async def export_vhost_definitions(view: ClusterView) -> Row:
     """Export one virtual host without naming it, so that the file can be imported into any other."""
     exported = await definitions(view)
     lists = {name: exported[name] for name in ("parameters", "policies", "queues", "exchanges", "bindings")}

@@ -22,7 +22,7 @@ _OPERATIONS = {"configure": Operation.CREATE, "write": Operation.WRITE, "read": 
 _EVERYTHING = ".*"
 
 
-async def _access(view: ClusterView) -> tuple[dict[str, list[Rule]], rules_pb2.ListRulesResponse]:
+async def _fetch_rules_by_user(view: ClusterView) -> tuple[dict[str, list[Rule]], rules_pb2.ListRulesResponse]:
     """Return the rules that apply to each user, sorted by user. A user may have rules and no password."""
     users = await view.client.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
     listed = await view.client.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))
@@ -34,7 +34,7 @@ async def _access(view: ClusterView) -> tuple[dict[str, list[Rule]], rules_pb2.L
 
 
 async def user_rows(view: ClusterView) -> list[Row]:
-    rules, listed = await _access(view)
+    rules, listed = await _fetch_rules_by_user(view)
     return [{"name": name, "tags": ["administrator"] * (name in listed.administrators), "limits": {}} for name in rules]
 
 
@@ -45,7 +45,7 @@ async def users_without_permissions(view: ClusterView) -> list[Row]:
 
 async def permission_rows(view: ClusterView, only_user: str = "") -> list[Row]:
     """Return the permissions of all users, or of one. Raises NotFound if that user is unknown."""
-    rules, listed = await _access(view)
+    rules, listed = await _fetch_rules_by_user(view)
     if only_user and only_user not in rules:
         raise NotFound("there is no such user")
     rows = []
@@ -63,12 +63,12 @@ async def permission_rows(view: ClusterView, only_user: str = "") -> list[Row]:
 def permission_patterns(rules: Iterable[Rule], vhost: VirtualHost) -> dict[str, str]:
     """Summarize one user's ACL rules as RabbitMQ's "configure", "write" and "read" patterns for a virtual host."""
     reaching = [rule for rule in rules if rule.applies_to_vhost(vhost.prefix)]
-    return {verb: _pattern(reaching, operation) for verb, operation in _OPERATIONS.items()}
+    return {verb: _permission_regex(reaching, operation) for verb, operation in _OPERATIONS.items()}
 
 
-def _pattern(rules: Sequence[Rule], operation: Operation) -> str:
-    allowed = {_names(rule, operation) for rule in rules if rule.allow & operation}
-    denied = {_names(rule, operation) for rule in rules if rule.deny & operation}
+def _permission_regex(rules: Sequence[Rule], operation: Operation) -> str:
+    allowed = {_rule_name_regex(rule, operation) for rule in rules if rule.allow & operation}
+    denied = {_rule_name_regex(rule, operation) for rule in rules if rule.deny & operation}
     if not allowed or _EVERYTHING in denied:
         return ""
     if _EVERYTHING in allowed and not denied:
@@ -77,7 +77,7 @@ def _pattern(rules: Sequence[Rule], operation: Operation) -> str:
     return f"^{exceptions}({_EVERYTHING if _EVERYTHING in allowed else '|'.join(sorted(allowed))})$"
 
 
-def _names(rule: Rule, operation: Operation) -> str:
+def _rule_name_regex(rule: Rule, operation: Operation) -> str:
     name = local_name(rule.name)
     if name == "*" and rule.resource is Resource.TOPIC and operation is Operation.WRITE:
         return re.escape(DEFAULT_EXCHANGE)  # That is how RabbitMQ allows publishing to every queue.

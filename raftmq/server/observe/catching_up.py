@@ -19,7 +19,7 @@ DOWN_AFTER_S = 10.0
 """A node counts as down once it has been silent this long, during which this node was running."""
 
 
-class CatchUp:
+class ReplicaCatchUpTracker:
     def __init__(self) -> None:
         self._was_in_sync = False
         """Until this host was in sync once, a replica without a known in-sync set counts as behind. Later, that is only
@@ -40,7 +40,7 @@ class CatchUp:
         count = 0
         lagging = set[NodeId]()
         down = {node for node in image.nodes if silence_s(node) >= DOWN_AFTER_S}
-        for group, nodes in _replicas(image, controllers):
+        for group, nodes in _replicas_of_each_group(image, controllers):
             in_sync = notice.in_sync if (notice := notices.get(group)) else ()
             for node in nodes:
                 is_mine = host_of(image, node) == host
@@ -52,7 +52,9 @@ class CatchUp:
         return count if is_chosen else 0
 
 
-def _replicas(image: MetadataImage, controllers: tuple[NodeId, ...]) -> Iterator[tuple[GroupId, tuple[NodeId, ...]]]:
+def _replicas_of_each_group(
+    image: MetadataImage, controllers: tuple[NodeId, ...]
+) -> Iterator[tuple[GroupId, tuple[NodeId, ...]]]:
     yield CONTROLLER_GROUP, controllers
     for topic in image.topics.values():
         for partition in topic.partitions:

@@ -19,8 +19,12 @@ from raftmq.common.auth.principals import ANONYMOUS, CallerKind
 from raftmq.common.process_layout import node_of_directory
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.server.observe import health, metrics
-from raftmq.server.observe.authentication import caller_from_connection, caller_of, shows_own_certificate
-from raftmq.server.observe.exposition import render
+from raftmq.server.observe.authentication import (
+    authenticate_request,
+    caller_from_certificate,
+    presents_node_certificate,
+)
+from raftmq.server.observe.exposition import render_metrics
 from raftmq.server.observe.health import HealthReport
 from raftmq.server.observe.http import BODY_BYTES_MAX
 from raftmq.server.observe.metric_collector import collect
@@ -37,38 +41,38 @@ This port also serves /healthz, /readyz and /metrics.
 AddRoutes = Callable[[web.UrlDispatcher], None]
 
 
-class Pages:
+class MonitoringEndpoints:
     """Serves the metrics and health endpoints of one node."""
 
     def __init__(self, observed: NodeParts, further: AddRoutes | None = None, api: AddRoutes | None = None) -> None:
         """Set up the HTTP endpoints. The callback `further` adds the routes of the console, and `api` adds those of the
         management API.
         """
-        self._observed = observed
-        self._registry = CollectorRegistry(auto_describe=False)
-        ProcessCollector(registry=self._registry)
-        GCCollector(registry=self._registry)
+        self._node_parts = observed
+        self._prometheus_registry = CollectorRegistry(auto_describe=False)
+        ProcessCollector(registry=self._prometheus_registry)
+        GCCollector(registry=self._prometheus_registry)
         # With one thread, scrapes that arrive too fast queue behind each other, apart from the node's work.
-        self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
-        self._further = further
-        self._api = api
+        self._metrics_render_pool = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
+        self._add_console_routes = further
+        self._add_management_routes = api
 
     def application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         routes = application.router
-        routes.add_get("/metrics", self._require_authorization(self._metrics))
+        routes.add_get("/metrics", self._require_authorization(self._serve_metrics))
         routes.add_get("/healthz", self._healthz)
         routes.add_get("/readyz", self._readyz)
-        if self._api is not None:
-            self._api(routes)
-        if self._further is None:
-            routes.add_get("/", _console_is_off)
+        if self._add_management_routes is not None:
+            self._add_management_routes(routes)
+        if self._add_console_routes is None:
+            routes.add_get("/", _serve_console_disabled)
         else:
-            self._further(routes)
+            self._add_console_routes(routes)
         return application
 
     def close(self) -> None:
-        self._renderer.shutdown(wait=False, cancel_futures=True)
+        self._metrics_render_pool.shutdown(wait=False, cancel_futures=True)
 
     def _require_authorization(
         self, page: Callable[[web.Request], Awaitable[web.Response]]
@@ -76,13 +80,13 @@ class Pages:
         """Wrap the HTTP handler `page` so that it answers only authorized clients."""
 
         async def respond(request: web.Request) -> web.Response:
-            error = await self._rejection(request)
+            error = await self._authorization_error(request)
             if error is None:
                 if (
-                    caller := caller_from_connection(request)
-                ).kind is CallerKind.USER and self._observed.node_core is not None:
+                    caller := caller_from_certificate(request)
+                ).kind is CallerKind.USER and self._node_parts.node_core is not None:
                     # While ACLs are not enforced, this records whom they would deny.
-                    self._observed.node_core.dispatcher.dry_run_acl(rpc_methods.DESCRIBE_CLUSTER, caller)
+                    self._node_parts.node_core.dispatcher.dry_run_acl(rpc_methods.DESCRIBE_CLUSTER, caller)
                 return await page(request)
             text = f"{error.message}\n"
             if isinstance(error, Unauthenticated):
@@ -91,26 +95,26 @@ class Pages:
 
         return respond
 
-    async def _rejection(self, request: web.Request) -> RaftmqError | None:
+    async def _authorization_error(self, request: web.Request) -> RaftmqError | None:
         """Authorize a request for metrics or health details. Return the error if access is denied, and otherwise None.
 
         With ACLs enabled, a client needs ``cluster describe``. An administrator's certificate or the node's own is
         enough, even while the node starts.
         """
-        permissions = self._observed.config.cluster.permissions
-        caller = caller_from_connection(request)
+        permissions = self._node_parts.config.cluster.permissions
+        caller = caller_from_certificate(request)
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
                 return None
             return PermissionDenied("this page requires a client certificate that the cluster accepts")
-        if caller.name in permissions.administrators or shows_own_certificate(request, self._observed):
+        if caller.name in permissions.administrators or presents_node_certificate(request, self._node_parts):
             return None
-        node_core = self._observed.node_core
+        node_core = self._node_parts.node_core
         try:
-            caller = await caller_of(request, self._observed)
+            caller = await authenticate_request(request, self._node_parts)
             assert node_core is not None
             assert node_core.dispatcher.authorizer is not None, "there are permissions"
-            rights = node_core.dispatcher.authorizer.permissions.rights(caller, Resource.CLUSTER, "")
+            rights = node_core.dispatcher.authorizer.permissions.allowed_operations(caller, Resource.CLUSTER, "")
         except RaftmqError as error:
             return error
         if rights & Operation.DESCRIBE.value:
@@ -122,33 +126,35 @@ class Pages:
         return PermissionDenied(f"{caller} may not describe the cluster")
 
     async def _healthz(self, _request: web.Request) -> web.Response:
-        return _response(health.live(self._observed.state()))
+        return _health_response(health.live(self._node_parts.state()))
 
     async def _readyz(self, request: web.Request) -> web.Response:
         """Report readiness. Unauthorized clients do not get the reasons, which name partitions and nodes."""
-        report = self._observed.readiness()
-        if await self._rejection(request) is None:
-            return _response(report)
-        text = "ok\n" if report.is_well else "not ok: the details require the same access as /metrics\n"
-        return web.Response(status=200 if report.is_well else 503, text=text, headers=NO_STORE)
+        report = self._node_parts.readiness()
+        if await self._authorization_error(request) is None:
+            return _health_response(report)
+        text = "ok\n" if report.is_healthy else "not ok: the details require the same access as /metrics\n"
+        return web.Response(status=200 if report.is_healthy else 503, text=text, headers=NO_STORE)
 
-    async def _metrics(self, _request: web.Request) -> web.Response:
-        readings = collect(self._observed)
+    async def _serve_metrics(self, _request: web.Request) -> web.Response:
+        readings = collect(self._node_parts)
         readings.put(metrics.NODE_TASKS, len(asyncio.all_tasks()))
-        body = await asyncio.get_running_loop().run_in_executor(self._renderer, self._render, readings)
+        body = await asyncio.get_running_loop().run_in_executor(
+            self._metrics_render_pool, self._render_metrics, readings
+        )
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4, **NO_STORE})
 
-    def _render(self, readings: Readings) -> bytes:
-        _read_disk_usage(readings, self._observed.config.data_directory)
-        return render(readings) + generate_latest(self._registry)
+    def _render_metrics(self, readings: Readings) -> bytes:
+        _read_disk_usage(readings, self._node_parts.config.data_directory)
+        return render_metrics(readings) + generate_latest(self._prometheus_registry)
 
 
-async def _console_is_off(_request: web.Request) -> web.Response:
+async def _serve_console_disabled(_request: web.Request) -> web.Response:
     return web.Response(status=404, text=CONSOLE_IS_OFF, headers=NO_STORE)
 
 
-def _response(report: HealthReport) -> web.Response:
-    return web.Response(status=200 if report.is_well else 503, text=str(report), headers=NO_STORE)
+def _health_response(report: HealthReport) -> web.Response:
+    return web.Response(status=200 if report.is_healthy else 503, text=str(report), headers=NO_STORE)
 
 
 def _read_disk_usage(readings: Readings, directory: Path) -> None:
@@ -159,10 +165,10 @@ def _read_disk_usage(readings: Readings, directory: Path) -> None:
         return  # the node has not created the directory yet
     readings.put(metrics.STORAGE_FREE, system.f_bavail * system.f_frsize)
     readings.put(metrics.STORAGE_CAPACITY, system.f_blocks * system.f_frsize)
-    readings.put(metrics.STORAGE_SIZE, _size(directory))
+    readings.put(metrics.STORAGE_SIZE, _directory_size(directory))
 
 
-def _size(directory: Path) -> int:
+def _directory_size(directory: Path) -> int:
     """Return the total size of all files below a directory, tolerating files that are created or deleted meanwhile.
 
     The directories of additional processes are left out, because each process reports its own.

@@ -56,7 +56,7 @@ async def read_body(request: web.Request, most: int, take: Callable[[int], None]
     raise MessageTooLarge(f"the request's body has more than {most} bytes")
 
 
-async def _name_server(_request: web.Request, response: web.StreamResponse) -> None:
+async def _replace_server_header(_request: web.Request, response: web.StreamResponse) -> None:
     """Replace aiohttp's Server header, which would disclose its version and Python's."""
     response.headers["Server"] = "raftmq"
 
@@ -99,8 +99,8 @@ class HttpConnection(web.RequestHandler):
             max_field_size=HEADER_BYTES_MAX,
         )
         self._registry = registry
-        self._liveness = liveness
-        self._first_request: asyncio.TimerHandle | None = None
+        self._get_liveness_report = liveness
+        self._first_request_timer: asyncio.TimerHandle | None = None
         self._body: StreamReader | None = None
         self._head_bytes = 0
 
@@ -108,7 +108,7 @@ class HttpConnection(web.RequestHandler):
         super().connection_made(transport)
         if self._registry.admit(self, peer_of(transport).host):
             self._registry.mark_idle(self)
-            self._first_request = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
+            self._first_request_timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._cancel_request_timeout()
@@ -117,8 +117,8 @@ class HttpConnection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         is_first = self._body is None and not self._head_bytes
-        if is_first and _is_liveness_probe(data) and (report := self._liveness()).is_well:
-            self._answer_live(str(report).encode())
+        if is_first and _is_liveness_probe(data) and (report := self._get_liveness_report()).is_healthy:
+            self._answer_liveness_probe(str(report).encode())
             return
         if self._body is None or self._body.is_eof():
             self._head_bytes += len(data)
@@ -127,7 +127,7 @@ class HttpConnection(web.RequestHandler):
         else:
             super().data_received(data)
 
-    def _answer_live(self, text: bytes) -> None:
+    def _answer_liveness_probe(self, text: bytes) -> None:
         if (transport := self.transport) is not None:
             transport.write(_LIVE % (len(text), text))
             if transport.can_write_eof():
@@ -154,8 +154,8 @@ class HttpConnection(web.RequestHandler):
         self._head_bytes = 0
 
     def _cancel_request_timeout(self) -> None:
-        if self._first_request is not None:
-            self._first_request.cancel()
+        if self._first_request_timer is not None:
+            self._first_request_timer.cancel()
 
     def abort(self) -> None:
         self.force_close()
@@ -165,11 +165,11 @@ class HttpServer:
     """Serves an aiohttp application on the connections that a listener accepts. Make one with ``create``."""
 
     def __init__(self, application: web.Application, connections: ConnectionRegistry[HttpConnection]) -> None:
-        application.middlewares.append(self._limit_connections)
-        application.on_response_prepare.append(_name_server)
+        application.middlewares.append(self._handle_within_limits)
+        application.on_response_prepare.append(_replace_server_header)
         self._runner = web.AppRunner(application, handle_signals=False, shutdown_timeout=0.1)
         self._connections = connections
-        self._answering = 0
+        self._requests_in_flight = 0
 
     @classmethod
     async def create(cls, application: web.Application, connections: ConnectionRegistry[HttpConnection]) -> Self:
@@ -188,14 +188,14 @@ class HttpServer:
         await self._runner.cleanup()
 
     @web.middleware
-    async def _limit_connections(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _handle_within_limits(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
         assert isinstance(connection, HttpConnection)
         connection.begin(request)
         self._connections.mark_busy(connection)
-        self._answering += 1
+        self._requests_in_flight += 1
         try:
-            if self._answering > REQUESTS_MAX and request.path not in _HEALTH_CHECKS:
+            if self._requests_in_flight > REQUESTS_MAX and request.path not in _HEALTH_CHECKS:
                 return web.Response(status=503, text="this node is handling too many requests: try again\n")
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return await handler(request)
@@ -207,5 +207,5 @@ class HttpServer:
             _log.error("a page failed with a bug", path=request.path, exc_info=error)
             return web.Response(status=500, text="the request failed; see the node's log for the cause\n")
         finally:
-            self._answering -= 1
+            self._requests_in_flight -= 1
             self._connections.mark_idle(connection)

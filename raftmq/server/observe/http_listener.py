@@ -15,7 +15,7 @@ from raftmq.server.observe import health
 from raftmq.server.observe.node_components import NodeParts
 
 if TYPE_CHECKING:
-    from raftmq.server.observe.endpoints import AddRoutes, Pages
+    from raftmq.server.observe.endpoints import AddRoutes, MonitoringEndpoints
     from raftmq.server.observe.http import HttpConnection, HttpServer
 
 CONNECTIONS_MAX = 128
@@ -39,21 +39,21 @@ class HttpFrontEnd(FrontEnd):
         api: Callable[[], AddRoutes] | None = None,
     ) -> None:
         self.connections: ConnectionRegistry[HttpConnection] = ConnectionRegistry("http", CONNECTIONS_MAX)
-        self._observed = observed
-        self._further = further
-        self._api = api
-        self._pages: Pages | None = None
+        self._node_parts = observed
+        self._load_console_routes = further
+        self._load_management_routes = api
+        self._pages: MonitoringEndpoints | None = None
         self._server: HttpServer | None = None
 
     async def load(self) -> None:
-        self._pages = await asyncio.to_thread(self._build_pages)
+        self._pages = await asyncio.to_thread(self._build_endpoints)
         from raftmq.server.observe.http import HttpServer
 
         self._server = await HttpServer.create(self._pages.application(), self.connections)
 
     def accept(self) -> asyncio.BaseProtocol:
         assert self._server is not None, "it is loaded before the first connection"
-        return self._server.accept(lambda: health.live(self._observed.state()))
+        return self._server.accept(lambda: health.live(self._node_parts.state()))
 
     async def close(self, grace_s: float) -> None:
         """Close all connections without waiting: the node has stopped by now, so it cannot answer anything."""
@@ -62,9 +62,11 @@ class HttpFrontEnd(FrontEnd):
         if self._pages is not None:
             self._pages.close()
 
-    def _build_pages(self) -> Pages:
+    def _build_endpoints(self) -> MonitoringEndpoints:
         """Import and build the HTTP handlers. This would block the event loop for too long, so it runs on a thread."""
-        from raftmq.server.observe.endpoints import Pages
+        from raftmq.server.observe.endpoints import MonitoringEndpoints
 
-        further, api = (None if load is None else load() for load in (self._further, self._api))
-        return Pages(self._observed, further, api)
+        further, api = (
+            None if load is None else load() for load in (self._load_console_routes, self._load_management_routes)
+        )
+        return MonitoringEndpoints(self._node_parts, further, api)

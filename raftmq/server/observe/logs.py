@@ -49,16 +49,16 @@ class LogSink:
 
     def __init__(self, descriptor: int, bytes_max: int = QUEUE_BYTES_MAX) -> None:
         self._descriptor = descriptor
-        self._path = _file_of(descriptor)
+        self._path = _path_of_descriptor(descriptor)
         self._must_reopen = False
-        self._bytes_max = bytes_max
+        self._queued_bytes_max = bytes_max
         self._lines: deque[bytes] = deque()
         self._bytes = 0
         self._changed = threading.Condition()
         self._is_writing = False
         self._is_closed = False
         self._dropped = 0
-        self._untold = 0
+        self._unreported_drops = 0
         self._thread = threading.Thread(target=self._write_lines, name="raftmq-log", daemon=True)
         self._thread.start()
 
@@ -71,12 +71,12 @@ class LogSink:
         """Queue one log line, given without a trailing newline. The line is dropped if the queue is full."""
         data = line.encode("utf-8", "replace")[:LINE_BYTES_MAX] + b"\n"
         with self._changed:
-            if self._bytes + len(data) > self._bytes_max or self._is_closed:
+            if self._bytes + len(data) > self._queued_bytes_max or self._is_closed:
                 self._dropped += 1
-                self._untold += 1
+                self._unreported_drops += 1
                 return
-            if self._untold:
-                self._append(self._note())
+            if self._unreported_drops:
+                self._append(self._dropped_lines_notice())
             self._append(data)
             self._changed.notify_all()
 
@@ -119,12 +119,12 @@ class LogSink:
         line that reports this. Return None once the sink is closed and empty.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._lines or self._untold or self._is_closed)
-            if not self._lines and not self._untold:
+            self._changed.wait_for(lambda: self._lines or self._unreported_drops or self._is_closed)
+            if not self._lines and not self._unreported_drops:
                 return None
             self._is_writing = True
             if not self._lines:
-                return self._note()
+                return self._dropped_lines_notice()
             data = self._lines.popleft()
             self._bytes -= len(data)
             return data
@@ -133,15 +133,15 @@ class LogSink:
         self._lines.append(data)
         self._bytes += len(data)
 
-    def _note(self) -> bytes:
+    def _dropped_lines_notice(self) -> bytes:
         """Return a log line that reports how many lines were dropped. It is written in place of the missing lines."""
-        dropped = self._untold
-        self._untold = 0
+        dropped = self._unreported_drops
+        self._unreported_drops = 0
         event = "log lines were dropped: nobody took them"
-        return f"timestamp={_now()!r} level='warning' event={event!r} lines={dropped}\n".encode()
+        return f"timestamp={_iso_timestamp()!r} level='warning' event={event!r} lines={dropped}\n".encode()
 
 
-def _file_of(descriptor: int) -> Path | None:
+def _path_of_descriptor(descriptor: int) -> Path | None:
     """Return the path of the regular file behind a descriptor, or None for a terminal, pipe or socket."""
     with suppress(OSError):
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
@@ -150,18 +150,18 @@ def _file_of(descriptor: int) -> Path | None:
     return None
 
 
-def _now() -> str:
+def _iso_timestamp() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
 
 
-class _Stderr(io.TextIOBase):
+class _StderrToSink(io.TextIOBase):
     """A replacement for ``sys.stderr`` that sends thread tracebacks, warnings and ``print`` output to the log sink."""
 
     def __init__(self, sink: LogSink, descriptor: int, node: NodeId) -> None:
         self._sink = sink
         self._descriptor = descriptor
         self._node = node
-        self._rest = ""
+        self._partial_line = ""
         self._lock = threading.Lock()
 
     def writable(self) -> bool:
@@ -173,7 +173,7 @@ class _Stderr(io.TextIOBase):
 
     def write(self, text: str) -> int:
         with self._lock:
-            *lines, self._rest = (self._rest + text).split("\n")
+            *lines, self._partial_line = (self._partial_line + text).split("\n")
         for line in lines:
             self._queue_line(line)
         return len(text)
@@ -181,24 +181,26 @@ class _Stderr(io.TextIOBase):
     def _queue_line(self, line: str) -> None:
         """Queue a log line without using structlog, because structlog itself may be the cause of the failure."""
         if line.strip():
-            self._sink.put(f"timestamp={_now()!r} level='error' node={self._node} event={line!r} logger='stderr'")
+            self._sink.put(
+                f"timestamp={_iso_timestamp()!r} level='error' node={self._node} event={line!r} logger='stderr'"
+            )
 
     def flush(self) -> None:
         with self._lock:
-            rest = self._rest
-            self._rest = ""
+            rest = self._partial_line
+            self._partial_line = ""
         if rest:
             self._queue_line(rest)
 
 
-class _Logger:
+class _SinkLogger:
     """The logger that structlog calls with each finished line."""
 
     def __init__(self, sink: LogSink) -> None:
         self.debug = self.info = self.warning = self.error = self.critical = self.msg = sink.put
 
 
-class _Handler(logging.Handler):
+class _StdlibLogForwarder(logging.Handler):
     """Forwards records of the standard library's logging, such as those of asyncio and gRPC, to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -216,13 +218,13 @@ def logging_to(descriptor: int, node: NodeId, partition_of: PartitionOf = lambda
     sink = LogSink(descriptor)
     level = logging.INFO if os.environ.get("RAFTMQ_DEBUG", "") in ("", "0") else logging.DEBUG
     before = (sys.stderr, structlog.get_config())
-    handler = _Handler(logging.WARNING)
-    sys.stderr = _Stderr(sink, descriptor, node)
+    handler = _StdlibLogForwarder(logging.WARNING)
+    sys.stderr = _StderrToSink(sink, descriptor, node)
     logging.getLogger().addHandler(handler)
     structlog.configure(
-        processors=_processors(node, partition_of),
+        processors=_structlog_processors(node, partition_of),
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=lambda *_: _Logger(sink),
+        logger_factory=lambda *_: _SinkLogger(sink),
         cache_logger_on_first_use=True,
     )
     try:
@@ -235,7 +237,7 @@ def logging_to(descriptor: int, node: NodeId, partition_of: PartitionOf = lambda
         sink.close()
 
 
-class _PartitionNames:
+class _PartitionNameProcessor:
     """A log processor that adds the topic and the partition to lines that name a Raft group."""
 
     def __init__(self, partition_of: PartitionOf) -> None:
@@ -248,10 +250,10 @@ class _PartitionNames:
             if group == CONTROLLER_GROUP:
                 event["topic"] = CONTROLLER_TOPIC
             else:
-                event["topic"], event["partition"] = self._place(GroupId(group)) or ("?", "?")
+                event["topic"], event["partition"] = self._topic_and_partition(GroupId(group)) or ("?", "?")
         return event
 
-    def _place(self, group: GroupId) -> Place | None:
+    def _topic_and_partition(self, group: GroupId) -> Place | None:
         """Return the topic and partition of a Raft group, from a cache if the topic was deleted recently."""
         partition = self._partition_of(group)
         if partition is None:
@@ -262,14 +264,14 @@ class _PartitionNames:
         return partition
 
 
-def with_advice(_logger: object, method: str, event: EventDict) -> EventDict:
+def add_operator_advice(_logger: object, method: str, event: EventDict) -> EventDict:
     """Add advice to a log line about a failure, which explains what it means and what the operator should do."""
     if method not in ("debug", "info") and event.get("event") in ADVICE:
         event["advice"] = ADVICE[event["event"]]
     return event
 
 
-def _processors(node: NodeId, partition_of: PartitionOf) -> list[structlog.typing.Processor]:
+def _structlog_processors(node: NodeId, partition_of: PartitionOf) -> list[structlog.typing.Processor]:
     def with_node(_logger: object, _method: str, event: EventDict) -> EventDict:
         if "node" in event:
             event["peer"] = event.pop("node")  # ``node`` is the node that writes the line
@@ -278,8 +280,8 @@ def _processors(node: NodeId, partition_of: PartitionOf) -> list[structlog.typin
 
     return [
         with_node,
-        _PartitionNames(partition_of),
-        with_advice,
+        _PartitionNameProcessor(partition_of),
+        add_operator_advice,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
         structlog.processors.format_exc_info,

@@ -10,7 +10,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import Role
 from raftmq.node.broker.cluster_service import SILENCE_MAX_MS
 from raftmq.node.broker.group_admin import SERIES_MAX
-from raftmq.node.monitoring.rate_sampler import by_topic
+from raftmq.node.monitoring.rate_sampler import sum_traffic_by_topic
 from raftmq.node.monitoring.saturation import is_saturated
 from raftmq.node.partition.leader.depth_limits import Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
@@ -39,9 +39,9 @@ def collect(observed: NodeParts) -> Readings:
     for (method, reason), calls in observed.counts.snapshot().items():
         readings.put(metrics.CALLS, calls, method, reason)
     if observed.driver is not None:
-        _collect_driver(readings, observed.driver, observed.busy_s)
+        _collect_driver(readings, observed.driver, observed.current_disk_operation_s)
     if observed.space is not None:
-        readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
+        readings.put(metrics.STORAGE_FLOOR, observed.space.min_free_bytes)
         readings.put(metrics.STORAGE_LEVEL, observed.space.level)
     if observed.checkpointer is not None:
         readings.put(metrics.STORAGE_MOVED, observed.checkpointer.segment_bytes)
@@ -58,15 +58,15 @@ def collect(observed: NodeParts) -> Readings:
         from_parity = 0 if observed.parity is None else observed.parity.repairs
         readings.put(metrics.STORAGE_REPAIRED, repair.repaired_files + from_parity)
         readings.put(metrics.STORAGE_REPAIR_FETCHED, repair.fetched_bytes)
-        _collect_records(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
-        _load(readings, observed.node_core)
+        _collect_record_traffic(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
+        _collect_load(readings, observed.node_core)
         _collect_replicas(readings, observed.node_core, observed.counters)
         queue_metrics.collect(readings, observed.node_core, observed.counters.outcomes)
         mirror_metrics.collect(readings, observed.node_core)
         tiering_metrics.collect(readings, observed.node_core)
         _collect_snapshots(readings, observed.node_core)
         _collect_cluster(readings, observed.node_core)
-        _collect_groups(readings, observed.node_core)
+        _collect_consumer_groups(readings, observed.node_core)
         open_ms = observed.node_core.transactions.open_ms()
         readings.put(metrics.TRANSACTIONS_OPEN, len(open_ms))
         readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
@@ -75,9 +75,9 @@ def collect(observed: NodeParts) -> Readings:
     if observed.sqs is not None:
         _collect_sqs(readings, observed.sqs)
     if observed.transport is not None:
-        _collect_links(readings, observed.transport)
+        _collect_peer_links(readings, observed.transport)
     if observed.peers is not None:
-        _collect_inbound(readings, observed.peers.stats)
+        _collect_inbound_streams(readings, observed.peers.stats)
         relay = observed.peers.relay
         readings.put(metrics.RELAYED_CONNECTIONS, 0 if relay is None else len(relay.tunnels))
     return readings
@@ -86,7 +86,7 @@ def collect(observed: NodeParts) -> Readings:
 def _collect_node(readings: Readings, observed: NodeParts) -> None:
     readings.put(metrics.BUILD_INFO, 1, __version__)
     state = observed.state()
-    readings.put(metrics.NODE_READY, ready(state).is_well)
+    readings.put(metrics.NODE_READY, ready(state).is_healthy)
     readings.put(metrics.NODE_CUT_OFF, bool(state.rejection))
     if observed.node_core is not None:
         readings.put(metrics.NODE_PEERS_ON_PROBATION, len(observed.node_core.replicas.probation.nodes))
@@ -135,20 +135,20 @@ def _collect_sqs(readings: Readings, sqs: SqsFrontEnd) -> None:
 
 def _collect_driver(readings: Readings, driver: Driver, busy_s: float) -> None:
     stats = driver.stats
-    readings.put(metrics.STORAGE_QUEUE, stats.queue.spread())
-    readings.put(metrics.STORAGE_WRITE, stats.write.spread())
-    readings.put(metrics.STORAGE_SYNC, stats.sync.spread())
+    readings.put(metrics.STORAGE_QUEUE, stats.queue.snapshot())
+    readings.put(metrics.STORAGE_WRITE, stats.write.snapshot())
+    readings.put(metrics.STORAGE_SYNC, stats.sync.snapshot())
     readings.put(metrics.STORAGE_ROUNDS, stats.rounds)
     readings.put(metrics.STORAGE_STALLS, stats.stalls)
     readings.put(metrics.STORAGE_QUEUED_ROUNDS, driver.queued_rounds)
     readings.put(metrics.STORAGE_BUSY, busy_s)
 
 
-def _load(readings: Readings, node_core: NodeCore) -> None:
+def _collect_load(readings: Readings, node_core: NodeCore) -> None:
     budget = node_core.local_partitions.budget
     readings.put(metrics.NODE_SATURATED, is_saturated(node_core.scheduler, budget))
     for work_class, waits in node_core.scheduler.history.waits.items():
-        readings.put(metrics.SCHEDULER_WAIT, waits.spread(), work_class.name.lower())
+        readings.put(metrics.SCHEDULER_WAIT, waits.snapshot(), work_class.name.lower())
     readings.put(metrics.MEMORY_USED, budget.used_bytes)
     readings.put(metrics.MEMORY_STATE, budget.state_bytes)
     readings.put(metrics.MEMORY_REFUSED, budget.refused)
@@ -166,13 +166,15 @@ def _load(readings: Readings, node_core: NodeCore) -> None:
 # -- records ---------------------------------------------------------------------------------------------------------
 
 
-def _collect_records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
+def _collect_record_traffic(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
     traffic = node_core.local_partitions.traffic
     image = node_core.controller.image
     produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
     fetched = (metrics.FETCHED_BATCHES, metrics.FETCHED_RECORDS, metrics.FETCHED_BYTES)
     for flows, names in ((traffic.produced, produced), (traffic.fetched, fetched)):
-        for topic, flow in sorted(by_topic(flows, image).items()):  # a topic of a thousand partitions is one series
+        for topic, flow in sorted(
+            sum_traffic_by_topic(flows, image).items()
+        ):  # a topic of a thousand partitions is one series
             for metric, value in zip(names, (flow.batches, flow.records, flow.bytes), strict=True):
                 readings.put(metric, value, topic)
     for exchange, counts in node_core.routed.snapshot().items():
@@ -181,7 +183,7 @@ def _collect_records(readings: Readings, node_core: NodeCore, memory_limit: int)
         readings.put(metrics.EXCHANGE_APPENDED, counts.appended, exchange)
         readings.put(metrics.EXCHANGE_REFUSED, counts.refused, exchange)
     for stage, distribution in traffic.stages.items():
-        readings.put(metrics.PRODUCE_LATENCY, distribution.spread(), stage)
+        readings.put(metrics.PRODUCE_LATENCY, distribution.snapshot(), stage)
     _collect_overflows(readings, node_core.local_partitions.backpressure.overflows, image)
     for quota, count in sorted(node_core.dispatcher.quotas.refused.items()):
         readings.put(metrics.QUOTA_REFUSED, count, quota)
@@ -238,7 +240,7 @@ def _collect_snapshots(readings: Readings, node_core: NodeCore) -> None:
         for step, count in (("begun", stats.begun), ("done", stats.done), ("failed", stats.failed)):
             readings.put(steps, count, step)
         readings.put(size, stats.bytes)
-        readings.put(seconds, stats.seconds.spread())
+        readings.put(seconds, stats.seconds.snapshot())
 
 
 def _collect_leader_metrics(readings: Readings, node_core: NodeCore) -> None:
@@ -329,7 +331,7 @@ def _collect_cluster(readings: Readings, node_core: NodeCore) -> None:
             readings.put(metrics.NODE_SILENCE, silence_ms / 1000, node)
 
 
-def _collect_groups(readings: Readings, node_core: NodeCore) -> None:
+def _collect_consumer_groups(readings: Readings, node_core: NodeCore) -> None:
     for group in node_core.coordinator.led_groups()[:SERIES_MAX]:
         readings.put(metrics.GROUP_MEMBERS, len(group.members), group.name)
     for name, topic, partition, lag in node_core.lag.known:
@@ -337,7 +339,7 @@ def _collect_groups(readings: Readings, node_core: NodeCore) -> None:
         readings.put(metrics.GROUP_LAG, lag.age_ms / 1000, name, topic, partition)
 
 
-def _collect_links(readings: Readings, transport: GrpcTransport) -> None:
+def _collect_peer_links(readings: Readings, transport: GrpcTransport) -> None:
     for link in transport.stats:
         labels = (link.node, link.channel.name.lower())
         readings.put(metrics.LINK_UP, link.is_up, *labels)
@@ -352,7 +354,7 @@ def _collect_links(readings: Readings, transport: GrpcTransport) -> None:
         readings.put(metrics.LINK_QUEUED_BYTES, link.queued_bytes, *labels)
 
 
-def _collect_inbound(readings: Readings, inbound: InboundStats) -> None:
+def _collect_inbound_streams(readings: Readings, inbound: InboundStats) -> None:
     readings.put(metrics.INBOUND_STREAMS, inbound.streams)
     readings.put(metrics.INBOUND_REFUSED, inbound.refused_streams)
     readings.put(metrics.INBOUND_MESSAGES, inbound.messages)

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import partial
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.histogram import Spread
+from raftmq.common.histogram import HistogramSnapshot
 
 
 class Kind(Enum):
@@ -33,11 +33,11 @@ class Metric:
     labels: tuple[str, ...] = ()
 
 
-def _metric(kind: Kind, name: str, help: str, *labels: str) -> Metric:
+def _define_metric(kind: Kind, name: str, help: str, *labels: str) -> Metric:
     return Metric(f"raftmq_{name}", kind, help, labels)
 
 
-_counter, _gauge, _histogram = (partial(_metric, kind) for kind in Kind)
+_counter, _gauge, _histogram = (partial(_define_metric, kind) for kind in Kind)
 
 # -- the node
 BUILD_INFO = _gauge("build_info", "Always 1. The label gives the version of raftmq.", "version")
@@ -439,7 +439,7 @@ INBOUND_STALE = _counter(
 CATALOGUE: tuple[Metric, ...] = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
 """All metrics, in the order above. A node also has Prometheus's own ``process_*`` and ``python_gc_*``."""
 
-Series = tuple[tuple[object, ...], float | Spread]
+Series = tuple[tuple[object, ...], float | HistogramSnapshot]
 """The label values and the value of one time series."""
 
 
@@ -449,11 +449,11 @@ class Readings:
     def __init__(self) -> None:
         self._series: defaultdict[str, list[Series]] = defaultdict(list)
 
-    def put(self, metric: Metric, value: float | Spread, *labels: object) -> None:
-        """Record a value, with `labels` in the order of ``metric.labels``. For a histogram, the value is a `Spread`
-        with the bucket counts.
+    def put(self, metric: Metric, value: float | HistogramSnapshot, *labels: object) -> None:
+        """Record a value, with `labels` in the order of ``metric.labels``. For a histogram, the value is a
+        `HistogramSnapshot` with the bucket counts.
         """
-        assert isinstance(value, Spread) == (metric.kind is Kind.HISTOGRAM), metric.name
+        assert isinstance(value, HistogramSnapshot) == (metric.kind is Kind.HISTOGRAM), metric.name
         assert len(labels) == len(metric.labels), metric.name
         self._series[metric.name].append((labels, value))
 

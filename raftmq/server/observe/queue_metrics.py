@@ -10,14 +10,14 @@ from typing import NamedTuple
 import structlog
 
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
-from raftmq.core.partition.queues.invariants import check_numbers
+from raftmq.core.partition.queues.invariants import check_state_counts
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.queues.driver import log_tick_now
 from raftmq.node.replica.replica import Replica
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics
 from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.monotonic_counters import OUTCOMES, Outcomes, Place
+from raftmq.server.observe.monotonic_counters import OUTCOMES, MessageOutcomeCounters, Place
 from raftmq.v1 import monitoring_pb2
 
 _log = structlog.get_logger(__name__)
@@ -30,7 +30,7 @@ _CAUSES = {
 }
 
 
-class Levels(NamedTuple):
+class QueueGauges(NamedTuple):
     """The gauge values of a work queue (queue group), for one partition or summed over several.
 
     The first fields count the messages in each state, in the order of `STATES`.
@@ -48,7 +48,7 @@ class Levels(NamedTuple):
     trying_breakers: int
 
 
-def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
+def collect(readings: Readings, node_core: NodeCore, outcomes: MessageOutcomeCounters) -> None:
     """Collect the metrics of all work queues (queue groups) on this node.
 
     This must run on the event loop, between applying two log entries, so that a queue's numbers are consistent. It
@@ -56,7 +56,7 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     """
     image = node_core.controller.image
     held = 0
-    sums = dict[Place, Levels]()
+    sums = dict[Place, QueueGauges]()
     violations = dict[Place, int]()
     for group_id, replica in node_core.replicas.groups.items():
         machine = replica.machine
@@ -72,12 +72,12 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
                 continue
             labels = (topic, group_record.name)
             counted[queue_id] = labels, group.counters
-            violations[labels] = violations.get(labels, 0) + _is_violated(replica, group, group_record.name)
+            violations[labels] = violations.get(labels, 0) + _is_state_inconsistent(replica, group, group_record.name)
             if is_led:
                 hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
                 log_tick = log_tick_now(replica, machine, node_core.queues.clock) if group.breaker_until else 0
-                levels = levels_of(group, machine.next_offset - group.frontier - hidden, log_tick)
-                sums[labels] = Levels(*map(add, sums[labels], levels)) if labels in sums else levels
+                levels = read_gauges(group, machine.next_offset - group.frontier - hidden, log_tick)
+                sums[labels] = QueueGauges(*map(add, sums[labels], levels)) if labels in sums else levels
         if is_led and replica.can_serve():
             outcomes.read(replica, counted)
     readings.put(metrics.QUEUE_HELD, held)
@@ -88,7 +88,7 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
         readings.put(metrics.QUEUE_OFFSETS, levels.offsets, topic, name)
         readings.put(metrics.QUEUE_BREAKERS, levels.open_breakers, topic, name, "open")
         readings.put(metrics.QUEUE_BREAKERS, levels.trying_breakers, topic, name, "trying")
-    for (topic, name), totals in sorted(outcomes.totals(violations).items()):
+    for (topic, name), totals in sorted(outcomes.finish_scrape(violations).items()):
         labelled = [(topic, name, outcome) for outcome in _OUTCOME_LABELS]
         readings.put_all(metrics.QUEUE_SETTLED, zip(labelled, totals, strict=True))
     gauges = sorted(node_core.activity.queues.gauges().items())
@@ -97,13 +97,13 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     readings.put_all(metrics.QUEUE_STUCK, stuck)
 
 
-def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
+def read_gauges(group: QueueGroup, unseen: int, log_tick: int) -> QueueGauges:
     """Read the gauges of a work queue (queue group). `unseen` is the number of messages that it has not yet read from
     the log, and `log_tick` is the current time according to the log's timestamps.
     """
     hidden = group.counters[QueueCounter.HIDDEN]
     until = group.breaker_until
-    return Levels(
+    return QueueGauges(
         ready=group.ready,
         waiting=len(group.waiting),
         leased=group.leases.outstanding,
@@ -117,9 +117,9 @@ def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:
     )
 
 
-def _is_violated(replica: Replica, group: QueueGroup, name: str) -> bool:
+def _is_state_inconsistent(replica: Replica, group: QueueGroup, name: str) -> bool:
     try:
-        check_numbers(group)
+        check_state_counts(group)
     except AssertionError as wrong:
         _log.error("records of a queue group are in no state, or in two", group=replica.id, queue=name, why=str(wrong))
         return True

@@ -19,5 +19,5 @@ A verdict rests on three rules:
 
 The package uses only the client and the configuration. The exceptions are ``faulty_node`` and
 ``application.traced_node``, which run inside a node and wrap parts of it. The caller provides the processes
-(``history.cluster_launcher.Processes``).
+(``history.cluster_launcher.NodeProcesses``).
 """

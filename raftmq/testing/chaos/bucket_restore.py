@@ -29,7 +29,14 @@ from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
 from raftmq.testing.clients.producer import Abort
-from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, running_cluster
+from raftmq.testing.cluster_launcher import (
+    PORTS,
+    NodeProcesses,
+    bootstrap_addresses,
+    configuration,
+    free_ports,
+    running_cluster,
+)
 
 TOPIC = "payments"
 QUEUE_GROUP = "booking"
@@ -65,7 +72,7 @@ class RestoreHistory:
         return Counter(int(value.partition(b".")[0]) for value in self.restored)
 
     @property
-    def lost_s(self) -> float:
+    def data_loss_window_s(self) -> float:
         """How long before the loss the oldest commit or acknowledgement that was not restored had been confirmed."""
         restored = self.transactions
         times = [at for number, at in self.committed.items() if number not in restored]
@@ -82,20 +89,20 @@ class RestoreHistory:
             "records were restored twice": len(self.restored) - len(values),
             "restored messages never reached the queue group": len(values - self.received - self.received_after),
         }
-        too_much = [f"more than two intervals of {INTERVAL_S} s were lost"] * (self.lost_s > 2 * INTERVAL_S)
+        too_much = [f"more than two intervals of {INTERVAL_S} s were lost"] * (self.data_loss_window_s > 2 * INTERVAL_S)
         return [f"{number} {what}" for what, number in counts.items() if number] + too_much
 
     def summary(self) -> str:
         return (
             f"{len(self.committed.keys() & self.transactions.keys())} of {len(self.committed)} committed transactions "
-            f"were restored. The last {self.lost_s:.1f} s were lost, with a restore point every {INTERVAL_S} s. The "
-            f"queue group repeated {len(self.received_after & self.acknowledged.keys())} of {len(self.acknowledged)} "
-            "acknowledged messages."
+            f"were restored. The last {self.data_loss_window_s:.1f} s were lost, with a restore point every "
+            f"{INTERVAL_S} s. The queue group repeated {len(self.received_after & self.acknowledged.keys())} of "
+            f"{len(self.acknowledged)} acknowledged messages."
         )
 
 
 @dataclass(frozen=True)
-class Commands:
+class CliRunner:
     """Runs raftmq commands with further environment variables and options, and logs their errors in `folder`."""
 
     python: str
@@ -134,7 +141,7 @@ async def run(
     folder: Path,
     python: str,
     weed: str,
-    launch: Callable[[ClusterConfig], Processes],
+    launch: Callable[[ClusterConfig], NodeProcesses],
     note: Callable[[str], None],
     ports: range = PORTS,
 ) -> RestoreHistory:
@@ -144,10 +151,10 @@ async def run(
         (folder / name).mkdir(parents=True)
     (folder / "backup.key").write_text(secrets.token_hex(32))
     with seaweedfs.running_seaweedfs(weed, folder / "store", free_ports(seaweedfs.PORT_COUNT, ports)) as store:
-        commands = Commands(python, folder, store.environment, ("--key-file", str(folder / "backup.key")))
+        commands = CliRunner(python, folder, store.environment, ("--key-file", str(folder / "backup.key")))
         async with asyncio.timeout(LIMIT_S):
             async with running_cluster(launch(configuration("old", folder / "old", within=ports))) as old:
-                await _run_until_loss(old, commands, store.pid, history, note)
+                await _run_until_cluster_loss(old, commands, store.pid, history, note)
             for node in old.nodes:
                 shutil.rmtree(old.config.node(node).data_directory)
             note("killed the backup and all nodes, and deleted their disks")
@@ -156,44 +163,44 @@ async def run(
             await commands.run("verify", URL)
             await commands.run("restore", URL, "--config", str(folder / "new/cluster.yml"))
             note("restored a new cluster from the bucket")
-            async with running_cluster(launch(new)) as cluster, connect(addresses(cluster)) as client:
-                await _resume(client, history)
+            async with running_cluster(launch(new)) as cluster, connect(bootstrap_addresses(cluster)) as client:
+                await _resume_after_restore(client, history)
     return history
 
 
-async def _run_until_loss(
-    cluster: Processes, commands: Commands, store_pid: int, history: RestoreHistory, note: Callable[[str], None]
+async def _run_until_cluster_loss(
+    cluster: NodeProcesses, commands: CliRunner, store_pid: int, history: RestoreHistory, note: Callable[[str], None]
 ) -> None:
     chain = f"{4 * INTERVAL_S}s"
-    backup = ["backup", URL, "--bootstrap", addresses(cluster)]
+    backup = ["backup", URL, "--bootstrap", bootstrap_addresses(cluster)]
     backup += ["--every", f"{INTERVAL_S}s", "--full-every", chain, "--keep", f"{INTERVAL_S}s"]
     async with AsyncExitStack() as stack:
-        client = await stack.enter_async_context(connect(addresses(cluster)))
+        client = await stack.enter_async_context(connect(bootstrap_addresses(cluster)))
         await client.admin.create_topic(TOPIC, partitions=PARTITIONS)
         await client.queues.set_group(TOPIC, QUEUE_GROUP)
-        applications = [asyncio.create_task(work(client, history)) for work in (_produce, _work)]
+        applications = [asyncio.create_task(work(client, history)) for work in (_produce, _run_queue_worker)]
         try:
             async with commands.run_in_background(*backup) as points:
-                await _await_points(points, 2)
+                await _wait_for_restore_points(points, 2)
             note("killed the backup")
             points = await stack.enter_async_context(commands.run_in_background(*backup))
             await cluster.kill(node := random.choice(cluster.nodes))
             note(f"killed node {node}")
-            await _await_points(points, 2)
+            await _wait_for_restore_points(points, 2)
             await cluster.start(node)
             os.kill(store_pid, signal.SIGSTOP)
             await asyncio.sleep(2 * INTERVAL_S)
             os.kill(store_pid, signal.SIGCONT)
             note("restarted the node, and let the store hang for two intervals")
-            await _await_points(points, 5)
+            await _wait_for_restore_points(points, 5)
             await asyncio.sleep(random.uniform(0, INTERVAL_S))
             await asyncio.gather(*map(cluster.kill, cluster.running))
             history.lost_at = time.monotonic()
         finally:
-            await _stop(applications)
+            await _cancel_tasks(applications)
 
 
-async def _stop(tasks: Collection[asyncio.Task[None]]) -> None:
+async def _cancel_tasks(tasks: Collection[asyncio.Task[None]]) -> None:
     """Cancel tasks until they have ended, because their clean-up would wait minutes for a cluster that is gone."""
     while running := [task for task in tasks if not task.done()]:
         for task in running:
@@ -202,7 +209,7 @@ async def _stop(tasks: Collection[asyncio.Task[None]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _await_points(output: asyncio.StreamReader, number: int) -> None:
+async def _wait_for_restore_points(output: asyncio.StreamReader, number: int) -> None:
     for _ in range(number):
         if not await output.readline():
             raise CommandFailed("'raftmq backup' has exited")
@@ -223,7 +230,7 @@ async def _produce(client: Client, history: RestoreHistory) -> None:
         await asyncio.sleep(0.02)
 
 
-async def _work(client: Client, history: RestoreHistory) -> None:
+async def _run_queue_worker(client: Client, history: RestoreHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=2_000) as worker:
         async for message in worker:
             history.received.add(message.value or b"")
@@ -232,7 +239,7 @@ async def _work(client: Client, history: RestoreHistory) -> None:
                 history.acknowledged[message.value or b""] = time.monotonic()
 
 
-async def _resume(client: Client, history: RestoreHistory) -> None:
+async def _resume_after_restore(client: Client, history: RestoreHistory) -> None:
     """Read the restored topic, commit a new transaction, and drain the queue."""
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as reader:
         history.restored = [record.value or b"" async for record in reader]

@@ -47,7 +47,7 @@ def kind_of(experiment: Experiment) -> str:
     return next((kind for kind in reversed(_BY_FAULT) if faults & set(_BY_FAULT[kind].split())), KINDS[0])
 
 
-def by_kind(experiments: Iterable[Experiment]) -> dict[str, list[Experiment]]:
+def group_by_kind(experiments: Iterable[Experiment]) -> dict[str, list[Experiment]]:
     """Group experiments in the order of `KINDS`, and leave out the kinds that have none."""
     experiments_by_kind: dict[str, list[Experiment]] = {kind: [] for kind in KINDS}
     for experiment in experiments:

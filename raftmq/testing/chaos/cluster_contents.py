@@ -15,13 +15,13 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 async def record_contents(client: Client, cluster: str, topics: Iterable[str], recorder: Recorder) -> None:
     """Record the records of `topics` and of the bulk topic, and the compacted topics, queues and committed offsets of
     `cluster`. Raises RaftmqError."""
-    logs = await _logs(client, bulk.TOPIC, bulk.decode)
+    logs = await _read_partition_logs(client, bulk.TOPIC, bulk.decode)
     for topic in topics:
-        logs |= await _logs(client, topic, shared_state.decode)
-    recorder.write("contents", cluster=cluster, logs=logs, state=await _state(client))
+        logs |= await _read_partition_logs(client, topic, shared_state.decode)
+    recorder.write("contents", cluster=cluster, logs=logs, state=await _read_tables_queues_and_offsets(client))
 
 
-async def _logs(client: Client, topic: str, decode: Callable[[bytes | None], int]) -> dict[str, object]:
+async def _read_partition_logs(client: Client, topic: str, decode: Callable[[bytes | None], int]) -> dict[str, object]:
     runs: dict[int, list[tuple[int, list[int]]]] = {}
     async with client.consumer(
         topic, start="earliest", until="high_watermark", on_trimmed="earliest", unavailable_timeout_ms=READ_TIMEOUT_MS
@@ -42,7 +42,7 @@ async def _logs(client: Client, topic: str, decode: Callable[[bytes | None], int
     }
 
 
-async def _state(client: Client) -> dict[str, object]:
+async def _read_tables_queues_and_offsets(client: Client) -> dict[str, object]:
     state: dict[str, object] = {}
     for topic in await client.admin.list_topics():
         if topic.cleanup_policy == "compact":

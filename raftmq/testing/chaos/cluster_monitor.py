@@ -22,7 +22,7 @@ from raftmq.client import Client, connect
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.client import open_channel
 from raftmq.errors import RaftmqError
-from raftmq.testing.cluster_launcher import HOST, Processes
+from raftmq.testing.cluster_launcher import HOST, NodeProcesses
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
@@ -55,7 +55,7 @@ class Observer:
         self.answering = dict.fromkeys(self.ports, False)
 
     def start(self) -> None:
-        self.tasks = [asyncio.create_task(self._watch(node), name=f"observe-{node}") for node in self.ports]
+        self.tasks = [asyncio.create_task(self._poll_node(node), name=f"observe-{node}") for node in self.ports]
 
     async def stop(self) -> None:
         for task in self.tasks:
@@ -81,7 +81,7 @@ class Observer:
         responder, partitions = self._replicas.get(node, (None, set()))
         return responder == pid and partition in partitions
 
-    async def _watch(self, node: NodeId) -> None:
+    async def _poll_node(self, node: NodeId) -> None:
         turn = 0
         while True:
             pid = self.pid(node)
@@ -103,11 +103,11 @@ class Observer:
                 }
                 self.recorder.write("observe", node=node, leads=self.led[node])
                 if turn % METADATA_EVERY == 0:
-                    await self.write_metadata(node)
+                    await self.record_metadata(node)
             turn += 1
             await asyncio.sleep(ASK_EVERY_S)
 
-    async def write_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
+    async def record_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
         """Record a node's cluster metadata and return its version, or 0 if the node does not respond or has
         restarted."""
         pid = self.pid(node)
@@ -159,24 +159,24 @@ SCRAPE_TIMEOUT_S = 2.0
 _PAGE = 4096
 
 
-async def watch_machine(processes: Processes, recorder: Recorder) -> None:
+async def watch_cpu_contention(processes: NodeProcesses, recorder: Recorder) -> None:
     """Record every second how long the nodes waited for a CPU and how late this event loop ran, until cancelled."""
     loop = asyncio.get_running_loop()
-    before = _waited_ns(processes)
+    before = _cpu_wait_ns(processes)
     while True:
         lag = 0.0
         ends = loop.time() + EVERY_S
         while (now := loop.time()) < ends:
             await asyncio.sleep(STEP_S)
             lag = max(lag, loop.time() - now - STEP_S)
-        after = _waited_ns(processes)
+        after = _cpu_wait_ns(processes)
         # A process that was started meanwhile counts from its start.
         waited = {str(pid): (after[pid] - before.get(pid, 0)) // 1000 for pid in after}
         recorder.write("machine", lag=round(lag * 1e6), waited=waited)
         before = after
 
 
-def _waited_ns(processes: Processes) -> dict[int, int]:
+def _cpu_wait_ns(processes: NodeProcesses) -> dict[int, int]:
     """Return the total time that each node's main thread has waited for a CPU, by process id."""
     waited_ns: dict[int, int] = {}
     for pid in filter(None, map(processes.pid, processes.nodes)):
@@ -185,14 +185,14 @@ def _waited_ns(processes: Processes) -> dict[int, int]:
     return waited_ns
 
 
-def write_resources(processes: Processes, recorder: Recorder) -> None:
+def record_resource_usage(processes: NodeProcesses, recorder: Recorder) -> None:
     """Record the current resource usage of every running node."""
     for node in processes.nodes:
         with suppress(OSError):  # it has ended
-            recorder.write("resources", node=node, **_resources(processes.pid(node)))
+            recorder.write("resources", node=node, **_read_process_resources(processes.pid(node)))
 
 
-async def watch_usage(processes: Processes, recorder: Recorder) -> None:
+async def watch_usage(processes: NodeProcesses, recorder: Recorder) -> None:
     """Record the resource and disk usage of every running node periodically, and the cluster's totals, until
     cancelled."""
     written: dict[int | None, int] = {}
@@ -203,41 +203,41 @@ async def watch_usage(processes: Processes, recorder: Recorder) -> None:
             disk = await asyncio.to_thread(disk_bytes, config.data_directory)
             total += disk
             pid = processes.pid(node)
-            tasks = await _tasks(config.entry.http_port)
+            tasks = await _count_asyncio_tasks(config.entry.http_port)
             with suppress(OSError):  # it has ended
-                recorder.write("usage", node=node, pid=pid, disk=disk, tasks=tasks, **_resources(pid))
-                written[pid] = _number("write_bytes:", Path(f"/proc/{pid}/io").read_bytes()) or 0  # noqa: ASYNC240
+                recorder.write("usage", node=node, pid=pid, disk=disk, tasks=tasks, **_read_process_resources(pid))
+                written[pid] = _parse_named_number("write_bytes:", Path(f"/proc/{pid}/io").read_bytes()) or 0  # noqa: ASYNC240
         recorder.write("disks", used=total, written=sum(written.values()))
         await asyncio.sleep(USAGE_EVERY_S)
 
 
-async def _tasks(http_port: int) -> int | None:
+async def _count_asyncio_tasks(http_port: int) -> int | None:
     """Return the number of a node's asyncio tasks, or None if it does not answer or its release does not tell."""
     with suppress(OSError):  # which includes a timeout
         async with asyncio.timeout(SCRAPE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(HOST, http_port)
             with closing(writer):
                 writer.write(f"GET /metrics HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n".encode())
-                return _number("raftmq_node_tasks", await reader.read())
+                return _parse_named_number("raftmq_node_tasks", await reader.read())
     return None
 
 
-def _number(name: str, text: bytes) -> int | None:
+def _parse_named_number(name: str, text: bytes) -> int | None:
     """Return the number that follows `name` at the start of a line."""
     match = re.search(rf"^{name} (\d+)".encode(), text, re.MULTILINE)
     return int(match[1]) if match else None
 
 
-def _resources(pid: int | None) -> dict[str, object]:
+def _read_process_resources(pid: int | None) -> dict[str, object]:
     """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
     proc_directory = Path(f"/proc/{pid}")
     threads = len(list((proc_directory / "task").iterdir()))
     memory = int((proc_directory / "statm").read_text().split()[1]) * _PAGE
-    kinds = _open_files(proc_directory)
+    kinds = _count_open_files(proc_directory)
     return {"threads": threads, "files": kinds.total(), "kinds": kinds, "memory": memory}
 
 
-def _open_files(process: Path) -> Counter[str]:
+def _count_open_files(process: Path) -> Counter[str]:
     """Count the descriptors of the process whose folder in /proc is `process` by kind, without RocksDB's table files.
 
     Those grow with the data and with every restart, up to a limit that the store sets. One that stays open after its
@@ -246,12 +246,12 @@ def _open_files(process: Path) -> Counter[str]:
     kinds: Counter[str] = Counter()
     for descriptor in (process / "fd").iterdir():
         with suppress(FileNotFoundError):  # it has been closed
-            kinds[_kind(descriptor.readlink())] += 1
+            kinds[_descriptor_kind(descriptor.readlink())] += 1
     del kinds[".sst"], kinds[".blob"]
     return kinds
 
 
-def _kind(target: Path) -> str:
+def _descriptor_kind(target: Path) -> str:
     """Return the kind of a descriptor, such as "socket", "pipe" or a file's suffix."""
     if not target.is_absolute():
         return str(target).partition(":")[0]

@@ -20,17 +20,17 @@ from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import InNodeFault, PreloadFault
-from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.node_faults import Frames
+from raftmq.testing.chaos.live_view import ProgressView
+from raftmq.testing.chaos.node_faults import NodeFaultControls
 from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.raft_roles import Roles
+from raftmq.testing.chaos.raft_roles import RoleTracker
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.topology import Launch, Launcher, Topology
+from raftmq.testing.chaos.topology import LaunchScript, ProcessesFactory, Topology
 from raftmq.testing.chaos.verdict import (
     HISTORY_FILE,
 )
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
-from raftmq.testing.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import NodeProcesses
 
 CONFIG_FILE = "cluster.yml"
 START_SECONDS = 60.0
@@ -45,7 +45,7 @@ class Settings:
     folder: Path
     seed: int
     python: str
-    launch: Launch
+    launch: ProcessesFactory
     for_applications: bool = False
     """Whether the nodes serve all protocols even if the experiment has no application."""
     previous_release: Path | None = None
@@ -55,7 +55,7 @@ class Settings:
 
 
 async def start_cluster(
-    experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
+    experiment: Experiment, settings: Settings, means: Capabilities, view: ProgressView, stack: AsyncExitStack
 ) -> RunContext:
     """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
     one."""
@@ -85,17 +85,17 @@ async def start_cluster(
             client_links=settings.for_applications or any(plan.needs_client_links for plan in experiment.faults),
         )
         if login_method:
-            built = login.secure(built, login_method)
+            built = login.secure_topology(built, login_method)
         try:
-            return await stack.enter_async_context(_running_arena(experiment, settings, built, means, view))
+            return await stack.enter_async_context(_running_cluster(experiment, settings, built, means, view))
         except Exception as error:
             if left == 1 or asyncio.get_running_loop().time() > gives_up:
                 raise
-            view.note(f"retrying the cluster start on other ports: {error}")
+            view.show_event(f"retrying the cluster start on other ports: {error}")
     raise AssertionError("unreachable: the last attempt to start the cluster must return or raise")
 
 
-async def _wait_until_ready(processes: Processes) -> None:
+async def _wait_until_ready(processes: NodeProcesses) -> None:
     """Wait until all nodes are up, and raise an error as soon as one exits."""
     ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
     while not ready.done():
@@ -109,13 +109,13 @@ async def _wait_until_ready(processes: Processes) -> None:
 
 
 @asynccontextmanager
-async def _running_arena(
-    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
+async def _running_cluster(
+    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: ProgressView
 ) -> AsyncIterator[RunContext]:
     """Start the cluster with its proxies and fault tools, yield it once it is stable, and always shut it down."""
     folder = settings.folder
-    launcher = Launcher(folder / "launch", settings.python, settings.previous_release)
-    shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
+    launcher = LaunchScript(folder / "launch", settings.python, settings.previous_release)
+    shims, layers = _install_fault_hooks(experiment, built.nodes, folder / "launch", launcher, means)
     config_file = folder / CONFIG_FILE
     if settings.previous_release is None:
         config_file.write_text(dump(built.config))
@@ -126,9 +126,9 @@ async def _running_arena(
     async with AsyncExitStack() as stack:
         server: Proxies | None = None
         if experiment.drops_packets:
-            await asyncio.to_thread(packet_filter.redirect, built.routes.values())
+            await asyncio.to_thread(packet_filter.redirect_ports, built.routes.values())
         elif built.routes:
-            traced = built.client_links if experiment.application else ()
+            traced = built.client_proxy_names if experiment.application else ()
             server = await Proxies.start(built.routes, folder / "toxiproxy.log", keep_ports=traced)
             stack.push_async_callback(server.stop)
         for node in built.nodes:
@@ -138,7 +138,7 @@ async def _running_arena(
         await _wait_until_ready(processes)
         admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
         if isinstance(built, login.SecuredTopology):
-            await stack.enter_async_context(login.credentials(built, admin))
+            await stack.enter_async_context(login.provision_credentials(built, admin))
         assert view.recorder is not None
         view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
         stack.push_async_callback(view.observer.stop)
@@ -148,7 +148,7 @@ async def _running_arena(
             processes=processes,
             launcher=launcher,
             observer=view.observer,
-            roles=Roles(processes, view.observer),
+            roles=RoleTracker(processes, view.observer),
             admin=admin,
             proxies=server,
             shims=shims,
@@ -168,12 +168,12 @@ def _main_topic(experiment: Experiment) -> str:
     return queues[0].address[0] if queues else TOPIC
 
 
-def _attach(
-    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
-) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
+def _install_fault_hooks(
+    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: LaunchScript, means: Capabilities
+) -> tuple[dict[NodeId, Shim], dict[NodeId, NodeFaultControls]]:
     """Configure the nodes to use the LD_PRELOAD library and the wrappers that the experiment needs."""
     shims: dict[NodeId, Shim] = {}
-    layers: dict[NodeId, Frames] = {}
+    layers: dict[NodeId, NodeFaultControls] = {}
     root = directory.resolve()
     kinds = [faults.fault_class(plan, means) for plan in experiment.faults]
     if any(issubclass(kind, PreloadFault) for kind in kinds):
@@ -181,7 +181,7 @@ def _attach(
         keeps = any(kind.keeps_synced for kind in kinds)
         shims = {node: Shim(library, root / f"{node}.cells", keeps_synced=keeps) for node in nodes}
     if any(issubclass(kind, InNodeFault) for kind in kinds):
-        layers = {node: Frames(root / f"{node}.frames", create=True) for node in nodes}
+        layers = {node: NodeFaultControls(root / f"{node}.frames", create=True) for node in nodes}
     traced: tuple[str, ...] = ()
     if experiment.application is not None:
         traced = triggers.TriggerFiles(root.parent / triggers.FOLDER).prepare_nodes(

@@ -20,9 +20,9 @@ _NO_LOG_FLUSH = 2
 """The shutdown flag that flushes neither data nor journal, like a power cut. (1 would flush the journal first.)"""
 
 
-def mount_small(directory: Path) -> str:
+def mount_small_tmpfs(directory: Path) -> str:
     """Mount a small in-memory file system at `directory`. Returns the reason if that is impossible, or ""."""
-    if reason := _needs_root():
+    if reason := _why_root_is_needed():
         return reason
     directory.mkdir(parents=True, exist_ok=True)
     return _run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_BYTES},mode=0700", "raftmq-chaos", str(directory)])
@@ -31,9 +31,9 @@ def mount_small(directory: Path) -> str:
 def mount_image(directory: Path) -> str:
     """Mount an ext4 image, stored next to `directory`, at `directory`. Returns the reason if that is impossible, or
     ""."""
-    if reason := _needs_root():
+    if reason := _why_root_is_needed():
         return reason
-    image = _image(directory)
+    image = _image_path(directory)
     with image.open("wb") as file:
         file.truncate(IMAGE_BYTES)
     if reason := _run(["mkfs.ext4", "-q", "-F", str(image)]):
@@ -58,7 +58,7 @@ def cut_power(directory: Path) -> None:
 
 def restore_power(directory: Path) -> None:
     """Mount the image again, as after a restart. No process may have a file open. Raises OSError."""
-    for command in (["umount", str(directory)], ["mount", "-o", "loop", str(_image(directory)), str(directory)]):
+    for command in (["umount", str(directory)], ["mount", "-o", "loop", str(_image_path(directory)), str(directory)]):
         if reason := _run(command):
             raise OSError(reason)
 
@@ -70,14 +70,14 @@ def unmount(directory: Path) -> None:
     _run(["umount", str(directory)])
     shutil.copytree(kept, directory, dirs_exist_ok=True)
     shutil.rmtree(kept)
-    _image(directory).unlink(missing_ok=True)
+    _image_path(directory).unlink(missing_ok=True)
 
 
-def _image(directory: Path) -> Path:
+def _image_path(directory: Path) -> Path:
     return directory.with_name(directory.name + ".image")
 
 
-def _needs_root() -> str:
+def _why_root_is_needed() -> str:
     return "" if os.geteuid() == 0 else "mounting a file system requires root privileges"
 
 

@@ -25,12 +25,12 @@ from raftmq.testing.chaos import (
 from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_setup import Settings as Settings
 from raftmq.testing.chaos.cluster_setup import start_cluster
-from raftmq.testing.chaos.experiment import BURST_TOPIC, Experiment, schedule
+from raftmq.testing.chaos.experiment import BURST_TOPIC, Experiment, schedule_faults
 from raftmq.testing.chaos.fault_scheduler import FaultScheduler, describe_error
 from raftmq.testing.chaos.fault_schema import Burst, DiskFull, FlipBit, PowerCut
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults import burst, disk
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.run_validity import reasons_cannot_pass
 from raftmq.testing.chaos.storage_features import StorageFeatures, open_bucket
 from raftmq.testing.chaos.topology import Topology
@@ -40,13 +40,13 @@ from raftmq.testing.chaos.verdict import (
     HISTORY_FILE,
     RUN_FILE,
     VERDICT_FILE,
-    Level,
+    RunOutcome,
     Verdict,
     judge,
 )
 from raftmq.testing.chaos.workload_processes import LoadProcess, Workloads
 from raftmq.testing.chaos.workloads.runner import DRAIN_SECONDS, MEASURE_S, WorkloadRunner
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
 from raftmq.testing.history.history import History
 from raftmq.testing.history.jsonl_recorder import Recorder, load
 from raftmq.testing.history.properties.resource_leaks import SAMPLES_MIN
@@ -62,14 +62,14 @@ TOPIC_TIMEOUT_MS = 30_000
 PROXIES_HIDE_PACKETS = "an experiment with the fault 'packets' runs without proxies, so use two experiments"
 
 
-async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[Verdict, History]:
+async def run(experiment: Experiment, settings: Settings, view: ProgressView) -> tuple[Verdict, History]:
     """Run the experiment and write its results to the folder. Unless it is cancelled, it always returns a verdict."""
     folder = settings.folder
     folder.mkdir(parents=True)
     _write_json(folder / EXPERIMENT_FILE, experiment.model_dump(mode="json"))
     _write_json(folder / RUN_FILE, {"seed": settings.seed})
     if reasons := reasons_cannot_pass(experiment):
-        return _end(folder, Verdict(experiment.name, Level.INVALID, tuple(reasons)), History())
+        return _save_verdict(folder, Verdict(experiment.name, RunOutcome.INVALID, tuple(reasons)), History())
     fault_log: list[dict[str, Any]] = []
     left = ""
     history = Recorder(folder / HISTORY_FILE)
@@ -78,22 +78,26 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
         async with AsyncExitStack() as stack:
             means = _detect_fault_tools(experiment, settings, stack)
             if reasons := _missing_requirements(experiment, means):
-                return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
+                return _save_verdict(
+                    folder, Verdict(experiment.name, RunOutcome.UNAVAILABLE, tuple(reasons)), History()
+                )
             stack.enter_context(reap_orphans_on_death())
             view.recorder = stack.enter_context(history)
-            view.note(f"start a temporary cluster for the experiment {experiment.name}")
+            view.show_event(f"start a temporary cluster for the experiment {experiment.name}")
             if "growth" in experiment.properties and experiment.duration + experiment.settle < GROWTH_S:
-                view.note(f"the property growth needs {GROWTH_S:g} s of load, so this run will probably be INVALID")
+                view.show_event(
+                    f"the property growth needs {GROWTH_S:g} s of load, so this run will probably be INVALID"
+                )
             try:
                 if experiment.workloads:
-                    LoadProcess.preload()
+                    LoadProcess.preload_imports()
                 bucket = open_bucket(folder, stack) if experiment.storage else ""
                 arena = await start_cluster(experiment, settings, means, view, stack)
                 begun = True
-                await _Run(experiment, settings, arena, history, view, fault_log).run(bucket)
+                await _ExperimentRun(experiment, settings, arena, history, view, fault_log).run(bucket)
             except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
                 began = "the run was aborted" if begun else "the cluster did not start"
-                view.note(f"{began}: {describe_error(error)}")
+                view.show_event(f"{began}: {describe_error(error)}")
                 history.write("broken", message=f"{began}: {describe_error(error)}")
             except asyncio.CancelledError:
                 history.write("broken", message="the run was interrupted")  # for `raftmq chaos check`
@@ -106,19 +110,19 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
         _write_json(folder / RUN_FILE, {"seed": settings.seed, "bytes": sizes})
     try:
         events = await asyncio.to_thread(load, folder / HISTORY_FILE)
-        view.note(f"check {events.events:,} events")
+        view.show_event(f"check {events.events:,} events")
         verdict = await asyncio.to_thread(judge, experiment, events, fault_log)
     except Exception as error:  # noqa: BLE001  a check with a bug: `raftmq chaos check` shows where
         reason = f"the history could not be checked: {describe_error(error)}"
-        verdict = Verdict(experiment.name, Level.INVALID, (reason,))
+        verdict = Verdict(experiment.name, RunOutcome.INVALID, (reason,))
         events = History()
     if left:
-        level = Level.INVALID if verdict.level is Level.PASS else verdict.level
+        level = RunOutcome.INVALID if verdict.level is RunOutcome.PASS else verdict.level
         verdict = replace(verdict, level=level, reasons=(*verdict.reasons, left))
-    return _end(folder, verdict, events)
+    return _save_verdict(folder, verdict, events)
 
 
-def _end(folder: Path, verdict: Verdict, events: History) -> tuple[Verdict, History]:
+def _save_verdict(folder: Path, verdict: Verdict, events: History) -> tuple[Verdict, History]:
     _write_json(folder / VERDICT_FILE, verdict.as_json())
     return verdict, events
 
@@ -129,7 +133,7 @@ def _detect_fault_tools(experiment: Experiment, settings: Settings, stack: Async
     return Capabilities(
         why_no_proxies=PROXIES_HIDE_PACKETS if experiment.drops_packets else proxies.why_missing() or "",
         why_no_packets=settings.why_no_packets,
-        why_no_shims=shim.why_missing() or "",
+        why_no_shims=shim.why_cannot_build() or "",
         why_no_disks=_mount_disks(experiment, built, stack),
     )
 
@@ -160,30 +164,30 @@ def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack)
     filled = {plan.target for plan in experiment.faults if isinstance(plan, DiskFull)}
     for node in built.nodes if powered else sorted(filled):
         directory = built.config.node(node).data_directory
-        if reason := (disk_mounts.mount_image if powered else disk_mounts.mount_small)(directory):
+        if reason := (disk_mounts.mount_image if powered else disk_mounts.mount_small_tmpfs)(directory):
             return reason
         stack.callback(disk_mounts.unmount, directory)
     return ""
 
 
 @dataclass
-class _Run:
+class _ExperimentRun:
     """Runs the phases of an experiment: load, faults, recovery and the final read."""
 
     experiment: Experiment
     settings: Settings
     arena: RunContext
     recorder: Recorder
-    view: View
+    view: ProgressView
     log: list[dict[str, Any]]
     _storage: StorageFeatures | None = None
 
     async def run(self, bucket: str) -> None:
         experiment = self.experiment
         arena = self.arena
-        load = self._load()
+        load = self._build_load()
         if experiment.storage is not None:
-            self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.note)
+            self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.show_event)
             await self._storage.prepare()
         await self._create_topics()
         self.recorder.begin()
@@ -196,7 +200,7 @@ class _Run:
             )
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
-            await stack.enter_async_context(run_in_background(self._supervisors()))
+            await stack.enter_async_context(run_in_background(self._node_restart_loops()))
             if experiment.application is not None:
                 arena.application = Application(
                     experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
@@ -224,14 +228,14 @@ class _Run:
             retention_bytes=experiment.cluster.retention_bytes,
             amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC),
         )
-        for name, partitions in experiment.separate_topics.items():
+        for name, partitions in experiment.dedicated_topic_partitions.items():
             await create(name, partitions=partitions)
         if bursts := [plan.partitions for plan in experiment.faults if isinstance(plan, Burst)]:
             await create(BURST_TOPIC, partitions=max(bursts), retention_bytes=burst.RETENTION_BYTES)
 
-    def _load(self) -> Load:
+    def _build_load(self) -> LoadContext:
         arena = self.arena
-        return Load(
+        return LoadContext(
             ",".join(str(arena.topology.config.node(node).client_address) for node in arena.nodes),
             TOPIC,
             self.experiment.cluster.partitions,
@@ -243,21 +247,21 @@ class _Run:
             sqs_endpoints=arena.topology.sqs_endpoints,
         )
 
-    def _supervisors(self) -> Iterator[Work]:
+    def _node_restart_loops(self) -> Iterator[Work]:
         kinds = {type(plan) for plan in self.experiment.faults}
         processes = self.arena.processes
         if FlipBit in kinds:
-            yield disk.restart_after(processes, disk.REPAIRED)
+            yield disk.keep_restarting_nodes(processes, disk.REPAIRED)
         if DiskFull in kinds:  # An active fault restarts its node itself, once there is space.
-            yield disk.restart_after(processes, disk.NO_SPACE, lambda: not self.view.active)
+            yield disk.keep_restarting_nodes(processes, disk.NO_SPACE, lambda: not self.view.active)
 
     def _monitors(self) -> Iterator[Work]:
-        yield cluster_monitor.watch_machine(self.arena.processes, self.recorder)
-        yield self._watch_terms()
+        yield cluster_monitor.watch_cpu_contention(self.arena.processes, self.recorder)
+        yield self._watch_raft_terms()
         if "growth" in self.experiment.properties:
             yield cluster_monitor.watch_usage(self.arena.processes, self.recorder)
 
-    async def _watch_terms(self) -> None:
+    async def _watch_raft_terms(self) -> None:
         while True:
             self.arena.roles.record_terms(self.recorder)
             await asyncio.sleep(cluster_monitor.ASK_EVERY_S)
@@ -274,74 +278,75 @@ class _Run:
         view = self.view
         if arena.application is not None:
             view.phase = "starting the application"
-            view.note("start the application, and wait for its first progress")
+            view.show_event("start the application, and wait for its first progress")
             await arena.application.start()
         view.phase = "starting the workloads"
         await clients.start()
         await self._measure_capacity(clients)
         if self._storage is not None:
-            await self._measure_latency()
+            await self._measure_baseline_latency()
         # By then the connections are open, and no fault is active yet.
         begins = [
-            occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.settings.seed)
+            occurrence.begin
+            for occurrence in schedule_faults(experiment.faults, experiment.duration, self.settings.seed)
         ]
         asyncio.get_running_loop().call_later(
-            min([MEASURED_AT_S, *begins]), cluster_monitor.write_resources, arena.processes, self.recorder
+            min([MEASURED_AT_S, *begins]), cluster_monitor.record_resource_usage, arena.processes, self.recorder
         )
         view.ends_s = self.recorder.now_us / 1e6 + experiment.duration + experiment.settle
         view.phase = "load and faults"
-        view.note(f"load begins; seed {self.settings.seed}")
+        view.show_event(f"load begins; seed {self.settings.seed}")
         async with run_in_background([self._faults_and_recovery(clients), self._watch_clients(clients)]) as tasks:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _faults_and_recovery(self, clients: Workloads) -> None:
-        measure = partial(self._measure_again, clients)
+        measure = partial(self._remeasure_after_upgrade, clients)
         await FaultScheduler(
             self.experiment, self.settings.seed, self.arena, self.recorder, self.view, self.log, self._storage, measure
         ).run()
         self.view.phase = "load without faults"
-        self.view.note("all faults are healed; the load continues")
+        self.view.show_event("all faults are healed; the load continues")
         await asyncio.sleep(self.experiment.settle)
 
     async def _measure_capacity(self, clients: Workloads) -> None:
         if self.experiment.has_measured_rate:
-            self.view.note("measure how many records the nodes can carry")
+            self.view.show_event("measure how many records the nodes can carry")
             measure = partial(WorkloadRunner.measure, seconds=STORAGE_MEASURE_S if self._storage else MEASURE_S)
-            self.view.note(f"the nodes can carry {await clients.total(measure):,.0f} records/s")
+            self.view.show_event(f"the nodes can carry {await clients.total(measure):,.0f} records/s")
 
-    async def _measure_again(self, clients: Workloads) -> None:
+    async def _remeasure_after_upgrade(self, clients: Workloads) -> None:
         """Adapt the rate to the upgraded nodes. The latency at the earlier rate says nothing about the new one."""
         if self.experiment.has_measured_rate:
             await self._measure_capacity(clients)
-            await self._measure_latency()
+            await self._measure_baseline_latency()
 
-    async def _measure_latency(self) -> None:
-        self.view.note("measure the latency without faults")
+    async def _measure_baseline_latency(self) -> None:
+        self.view.show_event("measure the latency without faults")
         await asyncio.sleep(STORAGE_MEASURE_S)
 
     async def _drain(self, clients: Workloads) -> None:
         """Wait until all client operations finish or time out, and then until workers and consumers catch up."""
         self.view.phase = "waiting for operations in flight"
-        for task in chain(*await clients.run_in_each(WorkloadRunner.stop_sending)):
+        for task in chain(*await clients.run_in_each_process(WorkloadRunner.stop_sending)):
             self._record_problem(
                 f"{task} was still waiting for a response {DRAIN_SECONDS:.0f} s after the load ended", late=True
             )
         await final_readback.drain(clients)
         if self.arena.application is not None:
-            self.view.note("wait until the application has no backlog, and run its check")
+            self.view.show_event("wait until the application has no backlog, and run its check")
             await self.arena.application.finish()
         await self.arena.observer.stop()
 
     async def _final_read(self, clients: Workloads) -> None:
         self.view.phase = "final read"
-        self.view.note("wait until the replicas are identical, and read all records")
-        for message, late in await final_readback.read_out(self.arena, clients):
+        self.view.show_event("wait until the replicas are identical, and read all records")
+        for message, late in await final_readback.record_final_state(self.arena, clients):
             self._record_problem(message, late=late)
         await clients.finish()
-        cluster_monitor.write_resources(self.arena.processes, self.recorder)
+        cluster_monitor.record_resource_usage(self.arena.processes, self.recorder)
 
     def _record_problem(self, message: str, *, late: bool) -> None:
-        self.view.note(message)
+        self.view.show_event(message)
         self.recorder.write("amiss", message=message, late=late)
 
 

@@ -29,8 +29,8 @@ from raftmq.testing.chaos.fault_schema import (
     Timed,
     Upgrade,
 )
-from raftmq.testing.chaos.rates import Rate, multiple_of
-from raftmq.testing.chaos.validation_errors import problems_of
+from raftmq.testing.chaos.rates import Rate, parse_capacity_multiple
+from raftmq.testing.chaos.validation_errors import describe_problems
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
@@ -145,7 +145,7 @@ class Produce(Model):
     @property
     def multiple(self) -> float | None:
         """The rate as a multiple of the measured capacity, or None if it is a fixed number."""
-        return multiple_of(self.rate) if isinstance(self.rate, str) else None
+        return parse_capacity_multiple(self.rate) if isinstance(self.rate, str) else None
 
     @model_validator(mode="after")
     def _check_topic(self) -> Self:
@@ -359,18 +359,21 @@ WorkloadPlan = Annotated[
 ]
 
 
-def _by_tag(union: Any, tag: str) -> dict[str, type[Model]]:
+def _union_models_by_tag(union: Any, tag: str) -> dict[str, type[Model]]:
     return {get_args(model.model_fields[tag].annotation)[0]: model for model in get_args(get_args(union)[0])}
 
 
-VARIANTS = {"workloads": _by_tag(WorkloadPlan, "workload"), "faults": _by_tag(FaultPlan, "fault")}
+VARIANTS = {
+    "workloads": _union_models_by_tag(WorkloadPlan, "workload"),
+    "faults": _union_models_by_tag(FaultPlan, "fault"),
+}
 """The model of each kind of workload and fault, by its name."""
 
 _QUEUE = ("queue-tokens", "queue-no-vanish", "queue-attempts", "queue-counts")
 _GROUP = ("group-offsets", "group-progress", "group-delivered")
 
 
-def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> list[str]:
+def workload_properties(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> list[str]:
     """Return the names of the additional properties to check for a workload, given the `others` in the experiment."""
     applies: dict[str, bool] = {}
     match plan:
@@ -543,14 +546,14 @@ class Experiment(Model):
     @property
     def properties(self) -> tuple[str, ...]:
         """The properties that must hold for a PASS: those that the file names, and those that its workloads add."""
-        brought = [name for plan in self.workloads for name in properties_of(plan, self.workloads)]
+        brought = [name for plan in self.workloads for name in workload_properties(plan, self.workloads)]
         brought += self.application.properties if self.application else []
         brought += ["retention", "restore", "promotion"] if self.storage else []
         return tuple(dict.fromkeys([*self.checks, *self.also, *brought]))
 
     @model_validator(mode="before")
     @classmethod
-    def _default_for_application(cls, data: object) -> object:
+    def _apply_application_defaults(cls, data: object) -> object:
         """Turn off the default workloads, and the checks and minimum counts that depend on them, if the user's
         application is the only workload.
         """
@@ -570,13 +573,13 @@ class Experiment(Model):
         return any(isinstance(plan, Packets) for plan in self.faults)
 
     @property
-    def separate_topics(self) -> dict[str, int]:
+    def dedicated_topic_partitions(self) -> dict[str, int]:
         """The number of partitions of each topic that a ``produce`` workload has to itself."""
         names = [plan.topic for plan in self.workloads if isinstance(plan, Produce) and plan.topic]
         return dict.fromkeys(names, max(self.cluster.partitions, self.cluster.nodes))
 
     @property
-    def _has_coordinator(self) -> bool:
+    def _uses_coordinator(self) -> bool:
         return bool(self.application and self.application.groups) or any(
             isinstance(plan, ConsumerGroup | Transactions)
             or (isinstance(plan, KafkaClients) and plan.members + plan.share_members)
@@ -584,7 +587,7 @@ class Experiment(Model):
         )
 
     @model_validator(mode="after")
-    def _check_relations(self) -> Self:
+    def _check_consistency(self) -> Self:
         problems = [
             f"{key}[{i}]: there is no check '{name}'; {suggestion(name, properties.NAMES)}"
             for key, names in (("checks", self.checks), ("also", self.also))
@@ -607,9 +610,9 @@ class Experiment(Model):
                 problems.append(f"faults[{i}].target: there is no node {target}")
             if isinstance(plan, Rolling):
                 problems += [f"faults[{i}]{problem}" for problem in self._problems_of_restart(plan)]
-            if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._has_coordinator:
+            if isinstance(plan, Targeted) and plan.role == "coordinator" and not self._uses_coordinator:
                 problems.append(f"faults[{i}].target: no workload has a consumer group or transactions to coordinate")
-            if isinstance(plan, Targeted) and self._lacks_topic(plan):
+            if isinstance(plan, Targeted) and self._targets_unused_topic(plan):
                 problems.append(
                     f"faults[{i}]: set 'topic' to the application's topic whose {plan.role} the fault should target"
                 )
@@ -626,14 +629,14 @@ class Experiment(Model):
                     f"faults[{i}]: this fault targets worker processes, so a workload must have 'processes: true'"
                 )
             if isinstance(plan, StrikeApplication):
-                problems += [f"faults[{i}]{problem}" for problem in self._problems_of(plan)]
+                problems += [f"faults[{i}]{problem}" for problem in self._problems_of_application_fault(plan)]
             if (begin := plan.first_s) >= self.duration:
                 problems.append(f"faults[{i}]: begins at {begin} s, after the end of the load at {self.duration} s")
         if problems:
             raise ValueError("\n".join(problems))
         return self
 
-    def _lacks_topic(self, plan: Targeted) -> bool:
+    def _targets_unused_topic(self, plan: Targeted) -> bool:
         """Return whether a fault targets a Raft role in the default topic although nothing uses that topic."""
         has_default = self.workloads or (self.application and self.application.queues)
         return plan.has_raft_role and not plan.topic and not has_default
@@ -645,7 +648,7 @@ class Experiment(Model):
             if any(time <= plan.last_s for time in raises):
                 yield ": a downgrade must come before the upgrade that raises the cluster version"
 
-    def _problems_of(self, plan: StrikeApplication) -> Iterable[str]:
+    def _problems_of_application_fault(self, plan: StrikeApplication) -> Iterable[str]:
         if self.application is None:
             yield ": this experiment has no 'application'"
             return
@@ -656,7 +659,7 @@ class Experiment(Model):
             yield f".count: must be at most {most}, the number of instances"
 
 
-class Occurrence(NamedTuple):
+class FaultOccurrence(NamedTuple):
     """One injection of a fault. Times are seconds from the start of the load."""
 
     begin: float
@@ -664,19 +667,19 @@ class Occurrence(NamedTuple):
     plan: FaultPlan
 
 
-def schedule(faults: Sequence[FaultPlan], duration: float, seed: int) -> list[Occurrence]:
+def schedule_faults(faults: Sequence[FaultPlan], duration: float, seed: int) -> list[FaultOccurrence]:
     """Return the occurrences of the faults in time order. The result depends only on the arguments."""
-    occurrences: list[Occurrence] = []
+    occurrences: list[FaultOccurrence] = []
     for number, plan in enumerate(faults):
         occurrences += [
-            Occurrence(a, min(b, duration), plan)
-            for a, b in _times(plan, random.Random(f"{seed}/{number}"))
+            FaultOccurrence(a, min(b, duration), plan)
+            for a, b in _occurrence_times(plan, random.Random(f"{seed}/{number}"))
             if a < duration
         ]
     return sorted(occurrences, key=lambda occurrence: occurrence.begin)
 
 
-def _times(plan: Timed, rng: random.Random) -> Iterable[tuple[float, float]]:
+def _occurrence_times(plan: Timed, rng: random.Random) -> Iterable[tuple[float, float]]:
     if plan.repeat is None:
         assert plan.at is not None
         yield plan.at, plan.at + plan.lasts
@@ -688,16 +691,16 @@ def _times(plan: Timed, rng: random.Random) -> Iterable[tuple[float, float]]:
         now += lasts + rng.uniform(*plan.repeat.pause)
 
 
-def available() -> dict[str, Path]:
+def available_experiments() -> dict[str, Path]:
     """Return the files of all experiments that can be run by name."""
     return {file.stem: file for folder in reversed(FOLDERS) for file in sorted(folder.glob("*.yml"))}
 
 
-def find(name: str) -> Path:
+def find_experiment_file(name: str) -> Path:
     """Resolve a name or path to a file. Raises ExperimentError, which lists the known names, if there is none."""
     if name.endswith((".yml", ".yaml")):
         return Path(name)
-    paths = available()
+    paths = available_experiments()
     if name not in paths:
         raise ExperimentError(name, [f"there is no experiment with this name; {suggestion(name, sorted(paths))}"])
     return paths[name]
@@ -729,7 +732,7 @@ def parse(text: str, *, source: str) -> Experiment:
     try:
         return Experiment.model_validate(document)
     except ValidationError as error:
-        raise ExperimentError(source, problems_of(error, Experiment, VARIANTS), text) from error
+        raise ExperimentError(source, describe_problems(error, Experiment, VARIANTS), text) from error
 
 
 def with_changes(experiment: Experiment, changes: Mapping[str, object]) -> Experiment:
@@ -738,5 +741,5 @@ def with_changes(experiment: Experiment, changes: Mapping[str, object]) -> Exper
         return Experiment.model_validate(experiment.model_dump(mode="json") | dict(changes))
     except ValidationError as error:
         raise ExperimentError(
-            f"{experiment.name} with these overrides", problems_of(error, Experiment, VARIANTS)
+            f"{experiment.name} with these overrides", describe_problems(error, Experiment, VARIANTS)
         ) from error

@@ -46,7 +46,7 @@ async def problems(client: Client) -> list[str]:
             for key, topic in ROUTES.items()
             if not await _is_delivered(client, key, topic)
         ]
-        if not await _is_limited(client):
+        if not await _is_max_length_enforced(client):
             problems.append(f"the policy does not limit the length of {BILLING}")
     except RaftmqError as error:
         return [f"the virtual host {VIRTUAL_HOST} cannot be used: {error}"]
@@ -61,7 +61,7 @@ async def _is_delivered(client: Client, key: str, topic: str) -> bool:
     return [message.value for message in messages] == [key.encode()]
 
 
-async def _is_limited(client: Client) -> bool:
+async def _is_max_length_enforced(client: Client) -> bool:
     for _ in range(10 * MAX_LENGTH):
         published = await client.publish(ORDERS, b"more", routing_key="order.paid", raise_errors=False)
         if any(isinstance(failure.error, QueueFull) for failure in published.failed):

@@ -13,11 +13,11 @@ from typing import Any
 
 from raftmq.testing.chaos import faults
 from raftmq.testing.chaos.cluster_monitor import USAGE_EVERY_S
-from raftmq.testing.chaos.experiment import Experiment, Occurrence, schedule
+from raftmq.testing.chaos.experiment import Experiment, FaultOccurrence, schedule_faults
 from raftmq.testing.chaos.fault_schema import FaultPlan, Targeted, Upgrade
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.storage_features import StorageFeatures
 from raftmq.testing.chaos.verdict import with_role_checked
 from raftmq.testing.history.jsonl_recorder import Recorder
@@ -33,7 +33,7 @@ def describe_error(error: Exception) -> str:
     return str(error) if isinstance(error, NotAsPlanned) else f"{type(error).__name__}: {error}"
 
 
-def calm_wait_s(log: Sequence[dict[str, Any]], now_s: float) -> float:
+def wait_before_next_fault_s(log: Sequence[dict[str, Any]], now_s: float) -> float:
     """Return how long the next fault must wait, so that a gap of `CALM_S` comes at least every `CALM_EVERY_S`."""
     if not log:
         return 0.0
@@ -48,7 +48,7 @@ class FaultScheduler:
     seed: int
     arena: RunContext
     recorder: Recorder
-    view: View
+    view: ProgressView
     log: list[dict[str, Any]]
     """The log in which each fault records its result, even if the run is aborted."""
     storage: StorageFeatures | None = None
@@ -60,7 +60,7 @@ class FaultScheduler:
     async def run(self) -> None:
         """Inject each scheduled fault at its time. Returns when the load period is over and all faults are healed."""
         began = asyncio.get_running_loop().time()
-        occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
+        occurrences = schedule_faults(self.experiment.faults, self.experiment.duration, self.seed)
         async with run_in_background([self._measure_when_steady()]):
             await run_all(
                 [
@@ -68,7 +68,7 @@ class FaultScheduler:
                     *(self._run_occurrence(occurrence, began) for occurrence in occurrences),
                 ]
             )
-        await self._repeat_until_hit()
+        await self._repeat_missed_faults()
 
     async def _measure_when_steady(self) -> None:
         if self.storage is not None and self.storage.joins_late and self.measure_capacity is not None:
@@ -76,7 +76,7 @@ class FaultScheduler:
             async with self._turn:
                 await self.measure_capacity()
 
-    async def _repeat_until_hit(self) -> None:
+    async def _repeat_missed_faults(self) -> None:
         """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run."""
         rng = random.Random(f"{self.seed}/hits")
         plans = self.experiment.faults
@@ -92,7 +92,7 @@ class FaultScheduler:
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
 
-    async def _run_occurrence(self, occurrence: Occurrence, began: float) -> None:
+    async def _run_occurrence(self, occurrence: FaultOccurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
         late_s = loop.time() - began - occurrence.begin
@@ -100,10 +100,10 @@ class FaultScheduler:
             await self._run_fault(occurrence.plan, occurrence.end - occurrence.begin, late_s)
             return
         async with self._turn:
-            if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
+            if self._must_run_after_deadline(occurrence.plan) or loop.time() < began + self.experiment.duration:
                 plan = occurrence.plan
                 if "growth" in self.experiment.properties:
-                    await asyncio.sleep(calm_wait_s(self.log, self.recorder.now_us / 1e6))
+                    await asyncio.sleep(wait_before_next_fault_s(self.log, self.recorder.now_us / 1e6))
                 storage = self.storage if isinstance(plan, Upgrade) and plan.raise_version else None
                 if storage is not None and storage.joins_late:
                     storage.configure()
@@ -115,7 +115,7 @@ class FaultScheduler:
                     if self.measure_capacity is not None:
                         await self.measure_capacity()
 
-    def _must_run(self, plan: FaultPlan) -> bool:
+    def _must_run_after_deadline(self, plan: FaultPlan) -> bool:
         """Return whether a fault runs even after the end of the duration, because it has not occurred yet."""
         if plan.repeat is None:
             return True
@@ -129,9 +129,11 @@ class FaultScheduler:
 
     async def _run_part(self, fault: Fault[Any], plan: FaultPlan, lasts: float, late_s: float) -> None:
         loop = asyncio.get_running_loop()
-        notice = loop.call_later(SILENT_WAIT_S, self.view.note, f"waiting for the moment to inject: {fault.title}")
+        notice = loop.call_later(
+            SILENT_WAIT_S, self.view.show_event, f"waiting for the moment to inject: {fault.title}"
+        )
         try:
-            await fault.wait_until_due()
+            await fault.wait_for_target()
         finally:
             notice.cancel()
         number = len(self.log)
@@ -156,20 +158,20 @@ class FaultScheduler:
         self.recorder.write("fault", type="inject", fault=number, name=fault.title)
         self.view.active[number] = fault.title
         try:
-            await self._attempt(fault.inject(), entry)
+            await self._try_fault_step(fault.inject(), entry)
             self.view.active[number] = fault.title
-            self.view.note(fault.title)
+            self.view.show_event(fault.title)
             due = max(ends, loop.time())
             await asyncio.sleep(ends - loop.time())
             entry["ended_late_s"] = round(loop.time() - due, 3)
         finally:
             # Undo the changes to processes and proxies even if the run is aborted.
-            await asyncio.shield(self._attempt(fault.heal(), entry))
+            await asyncio.shield(self._try_fault_step(fault.heal(), entry))
             if fault.is_punctual:
                 entry["ended_late_s"] = round(loop.time() - ends, 3)
             self._record_heal(number, fault, entry)
 
-    async def _attempt(self, step: Any, entry: dict[str, Any]) -> None:
+    async def _try_fault_step(self, step: Any, entry: dict[str, Any]) -> None:
         """Run one step of a fault. A failure makes the run invalid but does not end it."""
         try:
             await step
@@ -198,4 +200,4 @@ class FaultScheduler:
             entry["role_proof"] = proof.role.model_dump(mode="json")
         entry |= with_role_checked(entry)
         reason = f": {entry['error']}" if "error" in entry else ""
-        self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else f"  (it did not fire{reason})"))
+        self.view.show_event(f"healed: {fault.title}" + ("" if entry["fired"] else f"  (it did not fire{reason})"))

@@ -14,13 +14,13 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.experiment import TOPIC as TOPIC
 from raftmq.testing.chaos.fault_schema import Role, Targeted
-from raftmq.testing.chaos.node_faults import Frames
+from raftmq.testing.chaos.node_faults import NodeFaultControls
 from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, Roles
+from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, RoleTracker
 from raftmq.testing.chaos.shim import Shim
-from raftmq.testing.chaos.topology import Launcher, Topology
+from raftmq.testing.chaos.topology import LaunchScript, Topology
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
-from raftmq.testing.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import NodeProcesses
 
 ROLE_SECONDS = 15.0
 """How long a fault waits for a node to have the role that it targets."""
@@ -53,15 +53,15 @@ class RunContext:
 
     folder: Path
     topology: Topology
-    processes: Processes
-    launcher: Launcher
+    processes: NodeProcesses
+    launcher: LaunchScript
     observer: Observer
-    roles: Roles
+    roles: RoleTracker
     admin: Client
     """A client that bypasses the proxies."""
     proxies: Proxies | None
     shims: Mapping[NodeId, Shim]
-    frames: Mapping[NodeId, Frames]
+    frames: Mapping[NodeId, NodeFaultControls]
     means: Capabilities
     rng: random.Random
     python: str
@@ -85,7 +85,7 @@ class RunContext:
     def data_directory(self, node: int) -> Path:
         return self.topology.config.node(node).data_directory
 
-    def partition_for(self, plan: Targeted) -> str:
+    def target_partition(self, plan: Targeted) -> str:
         """Return the partition whose leader or follower a fault targets, such as ``orders/0`` or the controller's."""
         if plan.role == "controller":
             return CONTROLLER
@@ -96,7 +96,7 @@ class RunContext:
     async def wait_for_role(self, plan: Targeted) -> None:
         """Wait until a node has the role that a fault targets, for at most ROLE_SECONDS."""
         deadline = asyncio.get_running_loop().time() + ROLE_SECONDS
-        while plan.role and not _candidates(plan.role, self.roles.current_leadership(self.partition_for(plan))):
+        while plan.role and not _nodes_with_role(plan.role, self.roles.current_leadership(self.target_partition(plan))):
             if asyncio.get_running_loop().time() > deadline:
                 return
             await asyncio.sleep(0.05)
@@ -108,8 +108,8 @@ class RunContext:
             return (NodeId(plan.target),), None
         if plan.role is None:
             return self.nodes if plan.target == "all" else (self.rng.choice(self.nodes),), None
-        seen = self.roles.current_leadership(self.partition_for(plan))
-        candidates = _candidates(plan.role, seen)
+        seen = self.roles.current_leadership(self.target_partition(plan))
+        candidates = _nodes_with_role(plan.role, seen)
         if not candidates:
             raise NotAsPlanned(f"no node had the role '{plan.role}' for {seen.partition} within {ROLE_SECONDS:g} s")
         nodes = [self.rng.choice(candidates)] if plan.role == "follower" else candidates
@@ -119,7 +119,7 @@ class RunContext:
         return tuple(nodes), RoleProof(role=plan.role, nodes=list(nodes), seen=seen)
 
 
-def _candidates(role: Role, seen: Leadership) -> list[NodeId]:
+def _nodes_with_role(role: Role, seen: Leadership) -> list[NodeId]:
     if role == "follower":
         return seen.followers
     return [] if seen.leader is None else [seen.leader]

@@ -44,7 +44,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.transport.server import ForwardHandler, IdentifyHandler, PeerServer
-from raftmq.testing.chaos.node_faults import VARIABLE, Count, Order, SharedCounters, Write, is_marked
+from raftmq.testing.chaos.node_faults import VARIABLE, FaultCounterCell, Order, SharedCounters, Write, is_marked
 
 RequestT = TypeVar("RequestT")
 AnswerT = TypeVar("AnswerT")
@@ -60,76 +60,78 @@ class FaultyReceiver:
     """Wraps a node's receiver of peer messages (frames), to duplicate, delay, replay or drop them on command."""
 
     def __init__(self, receiver: Receiver, cells: SharedCounters, rng: random.Random) -> None:
-        self._receiver = receiver
-        self._cells = cells
+        self._wrapped_receiver = receiver
+        self._shared_counters = cells
         self._rng = rng
-        self._held: deque[tuple[PeerInfo, Frame]] = deque()
-        self._past: deque[tuple[PeerInfo, Frame]] = deque(maxlen=REMEMBERED)
-        self._boots: dict[NodeId, BootCount] = {}
+        self._held_frames: deque[tuple[PeerInfo, Frame]] = deque()
+        self._replayable_frames: deque[tuple[PeerInfo, Frame]] = deque(maxlen=REMEMBERED)
+        self._peer_boot_counts: dict[NodeId, BootCount] = {}
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        self._receiver.on_peer_up(node, channel)
+        self._wrapped_receiver.on_peer_up(node, channel)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        self._receiver.on_peer_lost(node, boot)
+        self._wrapped_receiver.on_peer_lost(node, boot)
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        cells = self._cells
-        self._count(Count.ARRIVED)
-        self._boots[peer.node] = peer.boot
+        cells = self._shared_counters
+        self._count(FaultCounterCell.ARRIVED)
+        self._peer_boot_counts[peer.node] = peer.boot
         if is_marked(cells, Order.DROP_FROM, peer.node):
-            self._count(Count.DROPPED)
-        elif is_marked(cells, Order.HOLD_FROM, peer.node) or any(held.node == peer.node for held, _ in self._held):
+            self._count(FaultCounterCell.DROPPED)
+        elif is_marked(cells, Order.HOLD_FROM, peer.node) or any(
+            held.node == peer.node for held, _ in self._held_frames
+        ):
             self._hold_back(peer, frame)
         elif is_marked(cells, Order.DELAY_FROM, peer.node):
-            self._count(Count.DELAYED)
+            self._count(FaultCounterCell.DELAYED)
             self._deliver_later(cells[Order.DELAY_MS] / 1000, peer, frame)
         elif self._should_inject(Order.REORDER):
-            self._count(Count.REORDERED)
+            self._count(FaultCounterCell.REORDERED)
             messages = list(frame.messages)
             self._rng.shuffle(messages)
             self._deliver_later(self._rng.uniform(*LATE_S), peer, replace(frame, messages=tuple(messages)))
         else:
-            self._receiver.on_frame(peer, frame)
+            self._wrapped_receiver.on_frame(peer, frame)
             self._duplicate_or_replay(peer, frame)
 
     def _duplicate_or_replay(self, peer: PeerInfo, frame: Frame) -> None:
         """Duplicate a frame that was delivered normally, and sometimes replay an old one."""
         if self._should_inject(Order.DUPLICATE):
-            self._count(Count.DUPLICATED)
+            self._count(FaultCounterCell.DUPLICATED)
             self._deliver_later(self._rng.choice((0.0, self._rng.uniform(*LATE_S))), peer, frame)
-        if self._past and self._should_inject(Order.REPLAY):
-            old_peer, old = self._past[self._rng.randrange(len(self._past))]
+        if self._replayable_frames and self._should_inject(Order.REPLAY):
+            old_peer, old = self._replayable_frames[self._rng.randrange(len(self._replayable_frames))]
             # A stream from another boot of the node would have been rejected.
-            if self._boots[old_peer.node] == old_peer.boot:
-                self._count(Count.REPLAYED)
+            if self._peer_boot_counts[old_peer.node] == old_peer.boot:
+                self._count(FaultCounterCell.REPLAYED)
                 self._deliver_later(0.0, old_peer, old)
-        self._past.append((peer, frame))
+        self._replayable_frames.append((peer, frame))
 
     def _should_inject(self, order: Order) -> bool:
-        share = self._cells[order]
+        share = self._shared_counters[order]
         return share > 0 and self._rng.randrange(1000) < share
 
     def _deliver_later(self, seconds: float, peer: PeerInfo, frame: Frame) -> None:
-        asyncio.get_running_loop().call_later(seconds, self._receiver.on_frame, peer, frame)
+        asyncio.get_running_loop().call_later(seconds, self._wrapped_receiver.on_frame, peer, frame)
 
     def _hold_back(self, peer: PeerInfo, frame: Frame) -> None:
-        self._count(Count.HELD)
-        self._held.append((peer, frame))
-        if len(self._held) == 1:
-            asyncio.get_running_loop().call_later(LOOK_S, self._release)
+        self._count(FaultCounterCell.HELD)
+        self._held_frames.append((peer, frame))
+        if len(self._held_frames) == 1:
+            asyncio.get_running_loop().call_later(LOOK_S, self._deliver_held_frames)
 
-    def _release(self) -> None:
+    def _deliver_held_frames(self) -> None:
         """Deliver, in order, the buffered peer messages whose link is no longer cut."""
-        waiting = self._held
-        self._held = deque()
+        waiting = self._held_frames
+        self._held_frames = deque()
         for peer, frame in waiting:
-            if is_marked(self._cells, Order.HOLD_FROM, peer.node):
-                self._held.append((peer, frame))
+            if is_marked(self._shared_counters, Order.HOLD_FROM, peer.node):
+                self._held_frames.append((peer, frame))
             else:
-                self._receiver.on_frame(peer, frame)
-        if self._held:
-            asyncio.get_running_loop().call_later(LOOK_S, self._release)
+                self._wrapped_receiver.on_frame(peer, frame)
+        if self._held_frames:
+            asyncio.get_running_loop().call_later(LOOK_S, self._deliver_held_frames)
 
     def wrap_handler(
         self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
@@ -142,7 +144,7 @@ class FaultyReceiver:
             node = caller(request)
             await self._delay_call_from(node)
             response = await answer(request)
-            await self._may_answer(node)
+            await self._hang_if_responses_blocked(node)
             return response
 
         return answer_with_faults
@@ -154,29 +156,29 @@ class FaultyReceiver:
         await self._delay_call_from(node)
         async with aclosing(parts):
             async for part in parts:
-                await self._may_answer(node)
+                await self._hang_if_responses_blocked(node)
                 yield part
 
     async def _delay_call_from(self, node: int) -> None:
         """Apply the injected delay to a call from `node`. Never returns if a fault blocks calls from that node."""
-        cells = self._cells
+        cells = self._shared_counters
         if is_marked(cells, Order.DROP_FROM, node) or is_marked(cells, Order.HOLD_FROM, node):
             await self._block_forever()
         if is_marked(cells, Order.DELAY_FROM, node):
             await asyncio.sleep(2 * cells[Order.DELAY_MS] / 1000)
 
-    async def _may_answer(self, node: int) -> None:
+    async def _hang_if_responses_blocked(self, node: int) -> None:
         """Return at once, or never if an injected fault blocks responses to `node`."""
-        if is_marked(self._cells, Order.MUTE_TO, node):
+        if is_marked(self._shared_counters, Order.MUTE_TO, node):
             await self._block_forever()
 
     async def _block_forever(self) -> None:
         """Block until the caller gives up and cancels the call."""
-        self._count(Count.CALLS)
+        self._count(FaultCounterCell.CALLS)
         await asyncio.Event().wait()
 
-    def _count(self, count: Count) -> None:
-        self._cells[count] += 1
+    def _count(self, count: FaultCounterCell) -> None:
+        self._shared_counters[count] += 1
 
 
 def install(cells: SharedCounters, rng: random.Random) -> None:
@@ -218,7 +220,7 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
 # -- writes ------------------------------------------------------------------------------------------------------------
 
 
-def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
+def find_group_with_write(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow]) -> GroupId | None:
     """Return the first Raft group for which `ops` contain the given kind of write, or None.
 
     `before` holds the previous stored state of the replicas.
@@ -228,7 +230,7 @@ def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow])
     for op in ops:
         match op:
             case PutReplica(row):
-                if row.group in rows and _brings(write, rows[row.group], row):
+                if row.group in rows and _is_write_of_kind(write, rows[row.group], row):
                     return row.group
                 rows[row.group] = row
             # State with any other storage generation belongs to a snapshot that is not installed yet.
@@ -239,7 +241,7 @@ def group_of(write: Write, ops: Iterable[WriteOp], before: Iterable[ReplicaRow])
     return None
 
 
-def _brings(write: Write, old: ReplicaRow, new: ReplicaRow) -> bool:
+def _is_write_of_kind(write: Write, old: ReplicaRow, new: ReplicaRow) -> bool:
     if old.generation != new.generation:
         return write is Write.SNAPSHOT_INSTALL and new.generation == old.installing
     match write:
@@ -260,44 +262,44 @@ class CrashInjector:
     """Wraps the writes and syncs of one store on its storage thread, and kills the process at the chosen point."""
 
     def __init__(self, cells: SharedCounters, die: Callable[[], None] = die) -> None:
-        self._cells = cells
-        self._die = die
-        self._unsynced: GroupId | None = None
+        self._shared_counters = cells
+        self._kill_process = die
+        self._group_awaiting_sync: GroupId | None = None
         """The group whose write was chosen, if the process is to die after the next sync."""
 
     def write(self, store: Store, ops: Sequence[WriteOp], write: Callable[[], None]) -> None:
-        wanted = self._cells[Order.WRITE]
-        group = group_of(Write(wanted), ops, store.replicas()) if wanted else None
+        wanted = self._shared_counters[Order.WRITE]
+        group = find_group_with_write(Write(wanted), ops, store.replicas()) if wanted else None
         if group is None:
             write()
             return
-        if self._is_due(Order.DIE_BEFORE_WRITE):
-            self._end(group)
+        if self._should_crash_now(Order.DIE_BEFORE_WRITE):
+            self._record_crash_and_die(group)
         write()
-        if self._is_due(Order.DIE_BEFORE_SYNC):
-            self._end(group)
-        if self._is_due(Order.DIE_AFTER_SYNC):
-            self._unsynced = group
+        if self._should_crash_now(Order.DIE_BEFORE_SYNC):
+            self._record_crash_and_die(group)
+        if self._should_crash_now(Order.DIE_AFTER_SYNC):
+            self._group_awaiting_sync = group
 
     def sync(self, sync: Callable[[], None]) -> None:
         sync()
-        if self._unsynced is not None:
-            self._end(self._unsynced)
+        if self._group_awaiting_sync is not None:
+            self._record_crash_and_die(self._group_awaiting_sync)
 
-    def _is_due(self, order: Order) -> bool:
+    def _should_crash_now(self, order: Order) -> bool:
         """Count a write towards the configured crash point, and return whether the node should crash now."""
-        left = self._cells[order]
+        left = self._shared_counters[order]
         if left > 0:
-            self._cells[order] = left - 1
+            self._shared_counters[order] = left - 1
         return left == 1
 
-    def _end(self, group: GroupId) -> None:
-        self._cells[Count.DIED_GROUP] = group
-        self._cells[Count.DIED] += 1
-        self._die()
+    def _record_crash_and_die(self, group: GroupId) -> None:
+        self._shared_counters[FaultCounterCell.DIED_GROUP] = group
+        self._shared_counters[FaultCounterCell.DIED] += 1
+        self._kill_process()
 
 
-def install_writes(cells: SharedCounters) -> None:
+def install_crash_injector(cells: SharedCounters) -> None:
     """Wrap the store that this process opens, so that the process can be crashed at a chosen write."""
     layer = CrashInjector(cells)
     write = RocksStore.write
@@ -316,7 +318,7 @@ def install_writes(cells: SharedCounters) -> None:
 def main() -> None:
     cells = SharedCounters(Path(os.environ[VARIABLE]), create=False)
     install(cells, random.Random())
-    install_writes(cells)
+    install_crash_injector(cells)
     _, option, module, *arguments = sys.argv
     assert option == "-m", "started by raftmq.testing.chaos.node_faults only"
     sys.argv = [module, *arguments]

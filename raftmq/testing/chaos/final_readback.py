@@ -24,7 +24,7 @@ from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads.produce_consume import record
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
-from raftmq.testing.chaos.workloads.shared_state import Load, decode
+from raftmq.testing.chaos.workloads.shared_state import LoadContext, decode
 from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.history.properties.log_integrity import TOGETHER, fingerprints
@@ -41,13 +41,13 @@ READ_TIMEOUT_MS = 60_000
 async def drain(workloads: Workloads) -> None:
     """Stop the workers once their queues and groups have no backlog, and then the consumers once they have received all
     records. The history shows whether they finished."""
-    await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.backlog))
-    await workloads.run_in_each(WorkloadRunner.stop_workers)
-    await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.lag))
-    await workloads.run_in_each(WorkloadRunner.stop_consumers)
+    await _wait_while_backlog_shrinks(partial(workloads.total, WorkloadRunner.backlog))
+    await workloads.run_in_each_process(WorkloadRunner.stop_workers)
+    await _wait_while_backlog_shrinks(partial(workloads.total, WorkloadRunner.lag))
+    await workloads.run_in_each_process(WorkloadRunner.stop_consumers)
 
 
-async def _wait_while_shrinking(backlog: Callable[[], Awaitable[float]]) -> None:
+async def _wait_while_backlog_shrinks(backlog: Callable[[], Awaitable[float]]) -> None:
     """Wait until a backlog is empty, or has not reached a new low for DONE_SECONDS.
 
     A fixed limit would cut off workers that are merely slow, after a long run or on a busy machine.
@@ -60,11 +60,11 @@ async def _wait_while_shrinking(backlog: Callable[[], Awaitable[float]]) -> None
         lowest = min(lowest, await backlog())
         return lowest < before
 
-    while await _wait(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
+    while await _poll_until(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
         await asyncio.sleep(AGAIN_S)
 
 
-async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
+async def _poll_until(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
     """Poll until `is_done` returns true. Returns False on timeout."""
     deadline = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < deadline:
@@ -75,29 +75,33 @@ async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
     return False
 
 
-async def read_out(arena: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
+async def record_final_state(arena: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
     """Wait until the replicas are equal, then record their contents and the final log.
 
     Returns the problems found, each with a flag that is true if it was only a timeout.
     """
-    amiss = [(answer, False) for answer in _broken_nodes(arena)]
+    amiss = [(answer, False) for answer in _describe_broken_nodes(arena)]
     if await _wait_until_converged(arena) is None:
         amiss.append((f"replicas still differed, or had no leader, {QUIET_SECONDS:.0f} s after the load ended", True))
-    if not await _write_metadata(arena):
+    if not await _record_metadata(arena):
         amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
     try:
         loads = workloads.topics()
-        ends = {load.partition_name(end.partition): end for load in loads for end in await _read_log(arena, load)}
-        failures = [failure for failure in await workloads.run_in_each(WorkloadRunner.read_final_state) if failure]
-        amiss += [(answer, True) for answer in await _write_replicas(arena, loads[0].recorder, ends)]
+        ends = {
+            load.partition_name(end.partition): end for load in loads for end in await _record_topic_log(arena, load)
+        }
+        failures = [
+            failure for failure in await workloads.run_in_each_process(WorkloadRunner.read_final_state) if failure
+        ]
+        amiss += [(answer, True) for answer in await _record_replicas(arena, loads[0].recorder, ends)]
         for load in loads:
-            await _write_bounds(arena, load)
+            await _record_partition_bounds(arena, load)
     except RaftmqError as error:
         failures = [f"{error.reason}: {error.message}"]
     return amiss + [(f"the log cannot be read after the run: {failure}", False) for failure in failures]
 
 
-async def _read_log(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
+async def _record_topic_log(arena: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
     """Record all records of a topic, and return the bounds of its partitions."""
     bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
     async with arena.admin.consumer(
@@ -109,14 +113,14 @@ async def _read_log(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]
     ) as consumer:
         async for batch in consumer.batches():
             record(load, "final", batch)
-    ends = await _write_bounds(arena, load)
+    ends = await _record_partition_bounds(arena, load)
     for end in ends:
         if end.log_start_offset:
-            await _read_below(arena, load, end.partition, end.log_start_offset)
+            await _read_below_log_start(arena, load, end.partition, end.log_start_offset)
     return ends
 
 
-async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
+async def _record_partition_bounds(arena: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
     """Record each partition's start and end offsets after the final read, as retention may have moved them."""
     ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
     for end in ends:
@@ -125,7 +129,7 @@ async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffs
     return ends
 
 
-async def _read_below(arena: RunContext, load: Load, partition: int, start: int) -> None:
+async def _read_below_log_start(arena: RunContext, load: LoadContext, partition: int, start: int) -> None:
     """Record the response to a read below the log start offset."""
     answer = "records"
     try:
@@ -143,7 +147,7 @@ async def _read_below(arena: RunContext, load: Load, partition: int, start: int)
     load.recorder.write("below", partition=load.partition_name(partition), offset=start - 1, start=start, told=answer)
 
 
-def _broken_nodes(arena: RunContext) -> Iterator[str]:
+def _describe_broken_nodes(arena: RunContext) -> Iterator[str]:
     """Describe each node that exited unexpectedly or has a traceback in its log."""
     for node in _expected_nodes(arena):
         log = arena.processes.log_file(node).read_text(errors="replace")
@@ -153,7 +157,7 @@ def _broken_nodes(arena: RunContext) -> Iterator[str]:
             yield f"node {node} logged a traceback, at byte {position} of its log file"
 
 
-async def _write_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping[str, PartitionOffsets]) -> list[str]:
+async def _record_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping[str, PartitionOffsets]) -> list[str]:
     """Record each replica's state and its records of the partitions in `bounds`.
 
     Returns a message for each replica whose records could not be read in time.
@@ -167,7 +171,7 @@ async def _write_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping
         for replica in replicas:
             given: dict[str, object] = {}
             if (bound := bounds.get(_name(replica))) is not None:
-                given["given"] = await _read_copy(arena, node, replica.topic, bound)
+                given["given"] = await _read_replica_checksums(arena, node, replica.topic, bound)
                 if given["given"] is None:
                     silent.append(
                         f"node {node} did not serve its replica of {_name(replica)} within {COPY_SECONDS:.0f} s"
@@ -184,17 +188,17 @@ async def _write_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping
     return silent
 
 
-async def _write_metadata(arena: RunContext) -> bool:
+async def _record_metadata(arena: RunContext) -> bool:
     """Record every node's metadata once all nodes agree, or the wait has timed out."""
 
     async def is_same(is_last: bool) -> bool:
-        versions = {await arena.observer.write_metadata(node, is_last=is_last) for node in _expected_nodes(arena)}
+        versions = {await arena.observer.record_metadata(node, is_last=is_last) for node in _expected_nodes(arena)}
         return len(versions) == 1 and versions != {0}
 
     async def is_written() -> bool:
         return await is_same(is_last=False) and await is_same(is_last=True)
 
-    return await _wait(is_written, METADATA_SECONDS) or await is_same(is_last=True)
+    return await _poll_until(is_written, METADATA_SECONDS) or await is_same(is_last=True)
 
 
 Held = dict[NodeId, Sequence[ReplicaDescription]]
@@ -210,7 +214,7 @@ async def _wait_until_converged(arena: RunContext) -> Held | None:
             held[node] = await arena.admin.cluster.list_replicas(node, timeout_ms=2_000)
         return _are_replicas_equal(held)
 
-    return held if await _wait(is_settled, QUIET_SECONDS) else None
+    return held if await _poll_until(is_settled, QUIET_SECONDS) else None
 
 
 def _are_replicas_equal(held: Held) -> bool:
@@ -242,7 +246,9 @@ MAX_BYTES = 8 << 20
 _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4 * MAX_BYTES))
 
 
-async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets) -> dict[int, str] | None:
+async def _read_replica_checksums(
+    arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets
+) -> dict[int, str] | None:
     """Read one node's replica of a partition, and return a checksum for each block of 100 offsets, or None on timeout.
 
     The read begins at the first full block.

@@ -16,8 +16,8 @@ from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_schema import Cut, FaultPlan, Kill, Pause
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
 from raftmq.testing.chaos.faults.base import Fault, InNodeFault
-from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.topology import Launch
+from raftmq.testing.chaos.live_view import ProgressView
+from raftmq.testing.chaos.topology import ProcessesFactory
 from raftmq.testing.chaos.verdict import HISTORY_FILE
 from raftmq.testing.history.jsonl_recorder import Recorder
 
@@ -35,13 +35,13 @@ class ScriptedCluster:
 
     _arena: RunContext
 
-    def __init__(self, folder: Path, launch: Launch) -> None:
+    def __init__(self, folder: Path, launch: ProcessesFactory) -> None:
         if problem := proxies.why_misconfigured():
             raise ValueError(problem)
         self.folder = folder
         self._settings = Settings(folder, 0, sys.executable, launch, for_applications=True)
-        self._stack = AsyncExitStack()
-        self._active: list[Fault[Any]] = []
+        self._exit_stack = AsyncExitStack()
+        self._active_faults: list[Fault[Any]] = []
 
     def __enter__(self) -> Self:
         self._thread = LoopThread()
@@ -54,7 +54,7 @@ class ScriptedCluster:
 
     def __exit__(self, *_: object) -> None:
         try:
-            self._thread.run(self._stack.aclose())
+            self._thread.run(self._exit_stack.aclose())
         finally:
             self._thread.stop()
 
@@ -89,11 +89,11 @@ class ScriptedCluster:
 
     def leader(self, topic: str, partition: int = 0) -> int:
         """Return the node that leads a partition. If an election is in progress, wait for it."""
-        return self._thread.run(self._resolve(Kill(fault="kill", at=0, topic=topic, partition=partition)))
+        return self._thread.run(self._resolve_target_node(Kill(fault="kill", at=0, topic=topic, partition=partition)))
 
     def controller(self) -> int:
         """Return the node that leads the controller. If an election is in progress, wait for it."""
-        return self._thread.run(self._resolve(Kill(fault="kill", at=0, target="controller")))
+        return self._thread.run(self._resolve_target_node(Kill(fault="kill", at=0, target="controller")))
 
     def kill(self, node: int) -> None:
         """Kill a node with SIGKILL."""
@@ -112,12 +112,14 @@ class ScriptedCluster:
         self._thread.run(self._heal())
 
     async def _start(self) -> None:
-        view = View(Console(quiet=True), "", self._stack.enter_context(Recorder(self.folder / HISTORY_FILE)))
+        view = ProgressView(
+            Console(quiet=True), "", self._exit_stack.enter_context(Recorder(self.folder / HISTORY_FILE))
+        )
         means = Capabilities(why_no_proxies=proxies.why_missing() or "")
-        self._arena = await start_cluster(_EXPERIMENT, self._settings, means, view, self._stack)
+        self._arena = await start_cluster(_EXPERIMENT, self._settings, means, view, self._exit_stack)
         self._arena.observer.start()
 
-    async def _resolve(self, plan: Kill) -> int:
+    async def _resolve_target_node(self, plan: Kill) -> int:
         await self._arena.wait_for_role(plan)
         (node,), _ = self._arena.choose(plan)
         return node
@@ -126,16 +128,16 @@ class ScriptedCluster:
         if node not in self.nodes:
             raise ValueError(f"there is no node {node}; the nodes are {', '.join(map(str, self.nodes))}")
         fault = faults.fault_class(plan, self._arena.means)(plan, self._arena)
-        self._active.append(fault)
+        self._active_faults.append(fault)
         self._thread.run(fault.inject())
         # The message layer has its proof only after the fault, when it has counted the messages that it dropped.
         if not isinstance(fault, InNodeFault) and not fault.proof.fired:
             raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")
 
     async def _heal(self) -> None:
-        healed = self._active[::-1]
-        while self._active:
-            await self._active.pop().heal()
+        healed = self._active_faults[::-1]
+        while self._active_faults:
+            await self._active_faults.pop().heal()
         await self._arena.processes.wait_ready(timeout=START_SECONDS)
         for fault in healed:
             if isinstance(fault, InNodeFault) and not fault.proof.fired:

@@ -24,7 +24,14 @@ from raftmq.config.models import Limits, TieredStorage
 from raftmq.errors import LeaseExpired, RaftmqError
 from raftmq.settings import QueueSettings
 from raftmq.testing import seaweedfs
-from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, running_cluster
+from raftmq.testing.cluster_launcher import (
+    PORTS,
+    NodeProcesses,
+    bootstrap_addresses,
+    configuration,
+    free_ports,
+    running_cluster,
+)
 
 TOPIC = "orders"
 QUEUE_GROUP = "shipping"
@@ -76,7 +83,7 @@ class HangingStoreHistory:
 async def run(
     folder: Path,
     weed: str,
-    launch: Callable[[ClusterConfig], Processes],
+    launch: Callable[[ClusterConfig], NodeProcesses],
     note: Callable[[str], None],
     ports: range = PORTS,
 ) -> HangingStoreHistory:
@@ -94,7 +101,7 @@ async def run(
         async with (
             asyncio.timeout(LIMIT_S),
             running_cluster(launch(config)) as cluster,
-            connect(addresses(cluster)) as client,
+            connect(bootstrap_addresses(cluster)) as client,
         ):
             await client.admin.create_topic(TOPIC, partitions=1, tiered=True, local_retention_bytes=SEGMENT_BYTES)
             await client.queues.set_group(TOPIC, QUEUE_GROUP, QueueSettings(start="earliest", deliveries_max=1))
@@ -105,7 +112,7 @@ async def run(
                 before, (bounds,) = len(history.acknowledged), await client.list_offsets(TOPIC)
                 os.kill(store.pid, signal.SIGSTOP)
                 note(f"the store hangs for {HANG_S:g} s")
-                working = tasks.create_task(_work(client, history))
+                working = tasks.create_task(_run_queue_worker(client, history))
                 reading = tasks.create_task(_read(client))
                 await asyncio.sleep(HANG_S)
                 history.was_blocked, history.produced_in_hang = not reading.done(), len(history.acknowledged) - before
@@ -144,7 +151,7 @@ async def _produce(client: Client, history: HangingStoreHistory, stop: asyncio.E
             await asyncio.sleep(0.01)
 
 
-async def _work(client: Client, history: HangingStoreHistory) -> None:
+async def _run_queue_worker(client: Client, history: HangingStoreHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=LEASE_MS, prefetch=10) as worker:
         async for message in worker:
             history.deliveries.append((int(message.value or b""), message.attempt))

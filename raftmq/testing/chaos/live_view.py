@@ -19,7 +19,7 @@ EVENTS_SHOWN = 8
 
 
 @dataclass
-class View:
+class ProgressView:
     """Shows the progress of a run. Without a terminal, it only prints one line per event."""
 
     console: Console
@@ -35,7 +35,7 @@ class View:
     has_begun: bool = False
     """Whether the run's clock has been set to zero. Notes about the setup before that show no time."""
 
-    def note(self, text: str) -> None:
+    def show_event(self, text: str) -> None:
         at = f"{self.recorder.now_us / 1e6:6.1f} s  " if self.recorder and self.has_begun else ""
         self.events.append(at + text)
         if not self.console.is_terminal:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raftmq.testing.history.history import History, RateSample, Throughput
 
 
-class Period(NamedTuple):
+class PeriodThroughput(NamedTuple):
     """The records per second that should have been acknowledged during some time, and those that were."""
 
     planned: float
@@ -22,8 +22,8 @@ class Period(NamedTuple):
 
 
 class WorkloadFigures(NamedTuple):
-    overall: Period
-    calm: Period
+    overall: PeriodThroughput
+    calm: PeriodThroughput
     """The time in which no fault was active."""
     acknowledged: int
     unsuccessful: int
@@ -35,16 +35,19 @@ class WorkloadFigures(NamedTuple):
 
 
 def workload_figures(history: History) -> dict[str, WorkloadFigures]:
-    return {name: _figures(history, processes.values()) for name, processes in sorted(history.throughput.items())}
+    return {
+        name: _compute_workload_figures(history, processes.values())
+        for name, processes in sorted(history.throughput.items())
+    }
 
 
-def _figures(history: History, processes: Collection[Throughput]) -> WorkloadFigures:
+def _compute_workload_figures(history: History, processes: Collection[Throughput]) -> WorkloadFigures:
     measured = [capacity for process in processes for capacity in process.capacities]
     measurements = zip(*(process.capacities for process in processes), strict=False)
     last = [process.samples[-1] for process in processes if process.samples]
     return WorkloadFigures(
-        _total([_period(process.samples, []) for process in processes]),
-        _total([_period(process.samples, history.fault_spans) for process in processes]),
+        _total([_average_throughput(process.samples, []) for process in processes]),
+        _total([_average_throughput(process.samples, history.fault_spans) for process in processes]),
         sum(sample.acknowledged for sample in last),
         sum(sample.unsuccessful for sample in last),
         [round(sum(capacity.rate for capacity in together)) for together in measurements],
@@ -53,7 +56,7 @@ def _figures(history: History, processes: Collection[Throughput]) -> WorkloadFig
     )
 
 
-def _period(samples: Sequence[RateSample], omitted: Sequence[tuple[int, int]]) -> Period:
+def _average_throughput(samples: Sequence[RateSample], omitted: Sequence[tuple[int, int]]) -> PeriodThroughput:
     """Average over the times between samples that have a planned rate, and overlap none of the sorted `omitted`."""
     seconds = planned = reached = 0.0
     for before, after in pairwise(samples):
@@ -62,8 +65,8 @@ def _period(samples: Sequence[RateSample], omitted: Sequence[tuple[int, int]]) -
             seconds += (after.time - before.time) / 1e6
             planned += (after.time - before.time) / 1e6 * after.planned
             reached += after.acknowledged - before.acknowledged
-    return Period(planned / seconds, reached / seconds) if seconds else Period(0.0, 0.0)
+    return PeriodThroughput(planned / seconds, reached / seconds) if seconds else PeriodThroughput(0.0, 0.0)
 
 
-def _total(periods: Sequence[Period]) -> Period:
-    return Period(sum(period.planned for period in periods), sum(period.reached for period in periods))
+def _total(periods: Sequence[PeriodThroughput]) -> PeriodThroughput:
+    return PeriodThroughput(sum(period.planned for period in periods), sum(period.reached for period in periods))

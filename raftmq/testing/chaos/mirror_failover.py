@@ -28,7 +28,14 @@ from raftmq.mirror.destination import Destination
 from raftmq.testing.chaos import failover_routing
 from raftmq.testing.chaos.proxies import Proxies, Toxic
 from raftmq.testing.clients.producer import Abort
-from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, running_cluster, with_nodes
+from raftmq.testing.cluster_launcher import (
+    HOST,
+    NodeProcesses,
+    entry,
+    free_ports,
+    make_config_for_nodes,
+    running_cluster,
+)
 
 TOPIC = "orders"
 CONSUMER_GROUP = "billing"
@@ -95,92 +102,100 @@ class FailoverHistory:
 
 
 async def run(
-    folder: Path, python: str, launch: Callable[[ClusterConfig], Processes], note: Callable[[str], None]
+    folder: Path, python: str, launch: Callable[[ClusterConfig], NodeProcesses], note: Callable[[str], None]
 ) -> FailoverHistory:
     """Run the failover experiment in `folder`, and report each step through the callback `note`. Raises TimeoutError if
     it does not finish in time."""
     history = FailoverHistory()
     async with asyncio.timeout(LIMIT_S), AsyncExitStack() as stack:
         far_ports = free_ports(3)
-        source = await stack.enter_async_context(running_cluster(_cluster(launch, folder, "source", far_ports)))
-        standby = await stack.enter_async_context(running_cluster(_cluster(launch, folder, "destination", [None] * 3)))
-        direct = dict(zip(far_ports, _ports(source), strict=True))
+        source = await stack.enter_async_context(
+            running_cluster(_configure_cluster(launch, folder, "source", far_ports))
+        )
+        standby = await stack.enter_async_context(
+            running_cluster(_configure_cluster(launch, folder, "destination", [None] * 3))
+        )
+        direct = dict(zip(far_ports, _client_ports(source), strict=True))
         proxies = await Proxies.start({str(far): (far, near) for far, near in direct.items()}, folder / "toxiproxy.log")
         stack.push_async_callback(proxies.stop)
         delay = {"latency": ROUND_TRIP_MS // 2}
         await proxies.add([Toxic(str(far), "latency", "upstream", delay) for far in far_ports])
         await proxies.add([Toxic(str(far), "latency", "downstream", delay) for far in far_ports])
-        history.round_trip_ms = await _round_trip_ms(_addresses(far_ports), _certificate(source))
+        history.round_trip_ms = await _round_trip_ms(_addresses(far_ports), _admin_certificate_file(source))
 
         old = await stack.enter_async_context(
             connect(
-                _addresses(_ports(source)),
-                tls=_certificate(source),
+                _addresses(_client_ports(source)),
+                tls=_admin_certificate_file(source),
                 address_map=lambda host, port: (host, direct.get(port, port)),
             )
         )
-        new = await stack.enter_async_context(connect(_addresses(_ports(standby)), tls=_certificate(standby)))
+        new = await stack.enter_async_context(
+            connect(_addresses(_client_ports(standby)), tls=_admin_certificate_file(standby))
+        )
         await old.admin.create_topic(TOPIC, partitions=PARTITIONS)
         await old.queues.set_group(TOPIC, QUEUE_GROUP)
         await failover_routing.declare(old)
-        applications = [asyncio.create_task(work(old, history)) for work in (_produce, _consume, _work)]
-        stack.push_async_callback(_cancel, applications)
+        applications = [asyncio.create_task(work(old, history)) for work in (_produce, _consume, _run_queue_worker)]
+        stack.push_async_callback(_cancel_tasks, applications)
 
         command = [python, "-m", "raftmq", "mirror", "run", "*", "--interval", "0.5"]
-        command += ["--source-tls", str(_certificate(source))]
-        command += ["--from-raftmq", _addresses(far_ports), "--bootstrap", _addresses(_ports(standby))]
-        async with _process(command, _certificate(standby), folder / "mirror.log"):
-            await _until_more_copied(new)
+        command += ["--source-tls", str(_admin_certificate_file(source))]
+        command += ["--from-raftmq", _addresses(far_ports), "--bootstrap", _addresses(_client_ports(standby))]
+        async with _run_in_background(command, _admin_certificate_file(standby), folder / "mirror.log"):
+            await _wait_for_mirror_progress(new)
         note("killed the mirror")
         await failover_routing.extend(old)
-        await stack.enter_async_context(_process(command, _certificate(standby), folder / "mirror.log"))
+        await stack.enter_async_context(
+            _run_in_background(command, _admin_certificate_file(standby), folder / "mirror.log")
+        )
         for cluster, client in ((standby, new), (source, old)):
-            await _until_more_copied(new)
+            await _wait_for_mirror_progress(new)
             leader = (await client.admin.describe_topic(TOPIC)).partitions[0].leader
             await cluster.kill(next((node for node in cluster.nodes if node == leader), cluster.nodes[0]))
             note(f"killed a leader of the {cluster.config.cluster}")
-        await _until_more_copied(new)
+        await _wait_for_mirror_progress(new)
         await asyncio.gather(*map(source.kill, source.running))
         note("killed all nodes of the source")
-        await _cancel(applications)
+        await _cancel_tasks(applications)
         for topic in await new.admin.list_topics():
             await Destination(new).promote(topic.name)
         note("promoted the topics")
-        await _resume(new, history)
+        await _resume_after_failover(new, history)
         history.problems = await failover_routing.problems(new) + await _tls_problems(standby)
     return history
 
 
-def _cluster(
-    launch: Callable[[ClusterConfig], Processes], folder: Path, name: str, advertised: list[int] | list[None]
-) -> Processes:
+def _configure_cluster(
+    launch: Callable[[ClusterConfig], NodeProcesses], folder: Path, name: str, advertised: list[int] | list[None]
+) -> NodeProcesses:
     (folder / name).mkdir(parents=True)
     nodes = []
     for number, port in enumerate(advertised, 1):
         client, peer, http = free_ports(3)
         nodes.append(entry(number, folder / name, (client, peer, http), advertised_client_port=port))
-    return launch(secured_config(with_nodes(name, tuple(nodes)), folder / name))
+    return launch(secured_config(make_config_for_nodes(name, tuple(nodes)), folder / name))
 
 
-def _certificate(cluster: Processes) -> Path:
+def _admin_certificate_file(cluster: NodeProcesses) -> Path:
     """Return the file with the certificate and key of the cluster's administrator."""
     assert cluster.config.tls is not None
     return cluster.config.tls.ca.with_name(ADMIN_FILE)
 
 
-async def _tls_problems(standby: Processes) -> list[str]:
+async def _tls_problems(standby: NodeProcesses) -> list[str]:
     """Return a sentence for each client that the destination serves although it must not."""
     assert standby.config.tls is not None
     problems = []
     for what, tls in (("without TLS", None), ("without a certificate", standby.config.tls.ca)):
         with suppress(RaftmqError):
-            async with connect(_addresses(_ports(standby)), tls=tls, connect_timeout_ms=REJECTION_MS) as client:
+            async with connect(_addresses(_client_ports(standby)), tls=tls, connect_timeout_ms=REJECTION_MS) as client:
                 await client.admin.list_topics()
                 problems.append(f"the destination served a client {what}")
     return problems
 
 
-def _ports(cluster: Processes) -> list[int]:
+def _client_ports(cluster: NodeProcesses) -> list[int]:
     return [node.client_port for node in cluster.config.nodes]
 
 
@@ -200,7 +215,7 @@ async def _round_trip_ms(addresses: str, certificate: Path) -> float:
 
 
 @asynccontextmanager
-async def _process(command: list[str], certificate: Path, log: Path) -> AsyncIterator[None]:
+async def _run_in_background(command: list[str], certificate: Path, log: Path) -> AsyncIterator[None]:
     """Run a command with a client certificate, and kill it with SIGKILL at the end of the block."""
     environment = os.environ | {"RAFTMQ_TLS": str(certificate)}
     with log.open("ab") as output:
@@ -213,13 +228,13 @@ async def _process(command: list[str], certificate: Path, log: Path) -> AsyncIte
         await process.wait()
 
 
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+async def _cancel_tasks(tasks: list[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _until_more_copied(client: Client) -> None:
+async def _wait_for_mirror_progress(client: Client) -> None:
     """Wait until the mirror has advanced the consumer group's committed offsets by `STEP_RECORDS` records in total."""
     first = None
     while True:
@@ -255,7 +270,7 @@ async def _consume(client: Client, history: FailoverHistory) -> None:
             history.consumed[record.partition, record.offset] = record.value or b""
 
 
-async def _work(client: Client, history: FailoverHistory) -> None:
+async def _run_queue_worker(client: Client, history: FailoverHistory) -> None:
     async with client.queue(TOPIC, QUEUE_GROUP, lease_ms=2_000) as worker:
         async for message in worker:
             history.worked.add((message.partition, message.offset))
@@ -263,7 +278,7 @@ async def _work(client: Client, history: FailoverHistory) -> None:
                 await message.ack()
 
 
-async def _resume(client: Client, history: FailoverHistory) -> None:
+async def _resume_after_failover(client: Client, history: FailoverHistory) -> None:
     """Resume work on the mirrored topic after failover: read it, write a final record to each partition, and run the
     consumer group and the work queue until they have processed those records.
     """

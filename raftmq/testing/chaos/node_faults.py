@@ -72,7 +72,7 @@ class Order(IntEnum):
     DIE_AFTER_SYNC = 11
 
 
-class Count(IntEnum):
+class FaultCounterCell(IntEnum):
     """Indexes of the shared-memory counters of the faults injected inside a node. Members before CALLS count peer
     messages."""
 
@@ -106,7 +106,7 @@ class Write(IntEnum):
     """A new configuration of a Raft group."""
 
 
-class Frames(SharedCounters):
+class NodeFaultControls(SharedCounters):
     """The shared memory through which an experiment controls and counts the faults injected inside one node."""
 
     @property

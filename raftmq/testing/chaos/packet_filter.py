@@ -52,17 +52,17 @@ _numbers = itertools.count(1)
 def prepare() -> str:
     """Move this process into a private network. Return why it cannot filter packets there, or an empty string."""
     try:
-        private_network.enter()
-        redirect([])
+        private_network.enter_namespace()
+        redirect_ports([])
     except OSError as error:
         return f"{private_network.NEEDS} ({error})"
     return ""
 
 
-def redirect(routes: Iterable[tuple[int, int]]) -> None:
+def redirect_ports(routes: Iterable[tuple[int, int]]) -> None:
     """Replace all links by these, each of which leads from its first port to its second. Raises OSError."""
     rules = [f"add rule ip links dialled tcp dport {dialled} redirect to :{target}" for dialled, target in routes]
-    _apply("\n".join([_LINKS, *rules]))
+    _run_nft_script("\n".join([_LINKS, *rules]))
 
 
 def install(plan: Packets, flows: Sequence[Flow]) -> str:
@@ -74,7 +74,7 @@ def install(plan: Packets, flows: Sequence[Flow]) -> str:
         for port, stream in flows
     )
     rules = (f"meta l4proto tcp {rule}" for rule in _build_rules(plan))
-    _apply(_FAULT.format(table=table, rules="\n".join(rules), selectors="\n".join(selectors)))
+    _run_nft_script(_FAULT.format(table=table, rules="\n".join(rules), selectors="\n".join(selectors)))
     return table
 
 
@@ -85,7 +85,7 @@ def count_packets(table: str) -> dict[str, int]:
 
 
 def remove(table: str) -> None:
-    _apply(f"delete table ip {table}")
+    _run_nft_script(f"delete table ip {table}")
 
 
 def _build_rules(plan: Packets) -> list[str]:
@@ -106,5 +106,5 @@ def _build_rules(plan: Packets) -> list[str]:
             ]
 
 
-def _apply(script: str) -> None:
+def _run_nft_script(script: str) -> None:
     private_network.run_tool("nft", "--file", "-", script=f"{script}\n")

@@ -36,21 +36,21 @@ class PortRelay:
     async def open(self) -> None:
         """Accept connections, unless the relay already does. Raises OSError if a port is taken."""
         if not self._servers:
-            self._servers.append(await asyncio.start_server(self._enter, HOST, self._entrance_port))
-            self._servers.append(await asyncio.start_server(self._exit, HOST, self.exit_port))
+            self._servers.append(await asyncio.start_server(self._relay_to_proxy, HOST, self._entrance_port))
+            self._servers.append(await asyncio.start_server(self._relay_to_node, HOST, self.exit_port))
 
     def close(self) -> None:
         """Refuse new connections. Open ones end when the proxy closes them."""
         while self._servers:
             self._servers.pop().close()
 
-    async def _enter(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _relay_to_proxy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             onward = await asyncio.open_connection(HOST, self.proxy_port)
             onward[1].write(_PORT.pack(writer.get_extra_info("peername")[1]))
-            await _join((reader, writer), onward)
+            await _pipe_both_ways((reader, writer), onward)
 
-    async def _exit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _relay_to_node(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError), socket.socket() as onward:
             (port,) = _PORT.unpack(await reader.readexactly(_PORT.size))
             onward.setblocking(False)
@@ -58,16 +58,16 @@ class PortRelay:
             onward.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             onward.bind((_EXIT_HOST, port))
             await asyncio.get_running_loop().sock_connect(onward, (HOST, self._node_port))
-            await _join((reader, writer), await asyncio.open_connection(sock=onward.dup()))
+            await _pipe_both_ways((reader, writer), await asyncio.open_connection(sock=onward.dup()))
 
 
-async def _join(first: _Connection, other: _Connection) -> None:
+async def _pipe_both_ways(first: _Connection, other: _Connection) -> None:
     """Copy the data in both directions until the connections end."""
     with closing(first[1]), closing(other[1]):
-        await asyncio.gather(_copy(first[0], other[1]), _copy(other[0], first[1]))
+        await asyncio.gather(_pipe_one_way(first[0], other[1]), _pipe_one_way(other[0], first[1]))
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _pipe_one_way(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Pass on the data, and then the close or the reset that ends it."""
     try:
         while data := await reader.read(_CHUNK_BYTES):

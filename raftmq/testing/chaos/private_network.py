@@ -21,7 +21,7 @@ _CLONE_NEWNET = 0x4000_0000
 _created: set[Path] = set()
 
 
-def enter() -> None:
+def enter_namespace() -> None:
     """Move this process, and all that it starts, into a new namespace for good. Raises OSError if it may not."""
     if len(list(Path("/proc/self/task").iterdir())) > 1:
         raise OSError("this process has other threads, which would stay in the machine's network")

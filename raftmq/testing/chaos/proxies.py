@@ -53,7 +53,7 @@ class Toxic(NamedTuple):
         return f"{self.type}-{self.stream}-{self.owner}"
 
 
-def find_server() -> Path | None:
+def find_toxiproxy_binary() -> Path | None:
     """Find the server binary through TOXIPROXY_BIN, then on PATH, then where ``make toxiproxy`` builds it."""
     named = os.environ.get(BINARY_VARIABLE)
     if named:
@@ -67,7 +67,7 @@ def find_server() -> Path | None:
 def why_misconfigured() -> str:
     """Return what is wrong with TOXIPROXY_BIN, or an empty string. A run must not fall back because of a typo."""
     named = os.environ.get(BINARY_VARIABLE, "")
-    if named in ("", SWITCHED_OFF) or find_server() is not None:
+    if named in ("", SWITCHED_OFF) or find_toxiproxy_binary() is not None:
         return ""
     return (
         f"{BINARY_VARIABLE} is '{named}', which is not an executable file; set it to the path of toxiproxy-server, or "
@@ -81,7 +81,7 @@ def why_missing() -> str | None:
         import toxiproxy  # noqa: F401
     except ImportError:
         return "the Python package toxiproxy-python is not installed (pip install toxiproxy-python)"
-    if find_server() is None:
+    if find_toxiproxy_binary() is None:
         return why_misconfigured() or (
             f"toxiproxy-server was not found: add it to PATH, or set {BINARY_VARIABLE} to its path. Download it from "
             "https://github.com/Shopify/toxiproxy, or build it with 'make toxiproxy' in raftmq's source tree"
@@ -99,7 +99,7 @@ class Proxies:
         """The loopback port of each proxy, by name."""
         self._proxies: dict[str, Proxy] = {}
         self._relays: dict[str, PortRelay] = {}
-        self._holding: tuple[str, dict[str, int]] = ("", {})
+        self._hold_toxic_spec: tuple[str, dict[str, int]] = ("", {})
         self.version = ""
 
     @classmethod
@@ -109,7 +109,7 @@ class Proxies:
         Behind the proxies in `keep_ports`, a node sees its clients' own source ports. Raises OSError if the server does
         not start.
         """
-        binary = find_server()
+        binary = find_toxiproxy_binary()
         assert binary is not None, "ask why_missing() first"
         # The HTTP client obeys the proxy variables of the environment, which must not apply to loopback.
         os.environ["NO_PROXY"] = os.environ["no_proxy"] = ",".join(
@@ -130,7 +130,7 @@ class Proxies:
         try:
             api = proxies._select_server()
             await _wait_until_listening(process, port, log)
-            proxies.version = version_of(await asyncio.to_thread(api.version) or b"")
+            proxies.version = parse_toxiproxy_version(await asyncio.to_thread(api.version) or b"")
             inner = dict(routes)
             spare = free_ports(2 * len(keep_ports))
             for name in keep_ports:
@@ -141,7 +141,7 @@ class Proxies:
                 proxies._proxies[name] = await asyncio.to_thread(
                     api.create, upstream=f"{HOST}:{target}", name=name, listen=f"{HOST}:{listen}", enabled=True
                 )
-            proxies._holding = await asyncio.to_thread(_buffering_toxic, next(iter(proxies._proxies.values())))
+            proxies._hold_toxic_spec = await asyncio.to_thread(_buffering_toxic, next(iter(proxies._proxies.values())))
         except BaseException:
             await proxies.stop()
             raise
@@ -149,14 +149,14 @@ class Proxies:
 
     async def add(self, toxics: Sequence[Toxic]) -> None:
         """Add all toxics within milliseconds of each other. None of them may exist already."""
-        await self._apply_to_each(toxics, self._add)
+        await self._apply_to_each(toxics, self._add_toxic)
 
     async def remove(self, toxics: Sequence[Toxic]) -> None:
         """Remove toxics and deliver the data that they held. Toxics that no longer exist are skipped.
 
         The server waits 5 s for each connection that died while its data was held.
         """
-        await self._apply_to_each(toxics, self._remove)
+        await self._apply_to_each(toxics, self._remove_toxic)
 
     async def active_toxics(self, proxy: str) -> dict[str, Any]:
         """Return the toxics of a proxy, as toxiproxy-server reports them."""
@@ -197,11 +197,11 @@ class Proxies:
 
         await asyncio.gather(*(asyncio.to_thread(change_all, of_proxy) for of_proxy in by_proxy.values()))
 
-    def _add(self, toxic: Toxic) -> None:
-        kind, attributes = self._holding if toxic.type == HOLD else (toxic.type, dict(toxic.attributes))
+    def _add_toxic(self, toxic: Toxic) -> None:
+        kind, attributes = self._hold_toxic_spec if toxic.type == HOLD else (toxic.type, dict(toxic.attributes))
         self._proxies[toxic.proxy].add_toxic(type=kind, stream=toxic.stream, name=toxic.name, attributes=attributes)
 
-    def _remove(self, toxic: Toxic) -> None:
+    def _remove_toxic(self, toxic: Toxic) -> None:
         """Remove a toxic, in up to `REMOVE_ATTEMPTS` attempts.
 
         toxiproxy-server times out a request after 25 s but keeps working on it, so a later attempt can succeed.
@@ -248,7 +248,7 @@ def _buffering_toxic(unused: Proxy) -> tuple[str, dict[str, int]]:
     return "latency", {"latency": DAY_MS}
 
 
-def version_of(answer: bytes) -> str:
+def parse_toxiproxy_version(answer: bytes) -> str:
     """Parse the version response, which is plain text in old servers and JSON in new ones."""
     text = answer.decode(errors="replace").strip()
     try:

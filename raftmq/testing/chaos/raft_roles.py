@@ -18,7 +18,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.fault_schema import Role
 from raftmq.testing.chaos.log_tail import LogTail
-from raftmq.testing.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import NodeProcesses
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 CONTROLLER = "/0"
@@ -64,7 +64,7 @@ class RoleProof(BaseModel):
     nodes: list[int]
     seen: Leadership
 
-    def why_missed(self) -> str:
+    def why_role_unconfirmed(self) -> str:
         """Return why the nodes' logs do not confirm the targeted role, or an empty string if they do."""
         seen = self.seen
         hit = ", ".join(map(str, self.nodes))
@@ -78,47 +78,47 @@ class RoleProof(BaseModel):
         return ""
 
 
-class Roles:
+class RoleTracker:
     """Tracks the nodes' Raft roles by tailing their log files. All methods are synchronous, so a fault can act on a
     result before it is stale."""
 
-    def __init__(self, processes: Processes, observer: Observer) -> None:
+    def __init__(self, processes: NodeProcesses, observer: Observer) -> None:
         self._processes = processes
         self._observer = observer
-        self._logs = {node: LogTail(processes.log_file(node)) for node in processes.nodes}
-        self._leading: dict[NodeId, dict[int, int]] = {node: {} for node in processes.nodes}
+        self._log_tails = {node: LogTail(processes.log_file(node)) for node in processes.nodes}
+        self._led_terms_by_node: dict[NodeId, dict[int, int]] = {node: {} for node in processes.nodes}
         """The term of each open leadership, by node and Raft group."""
         self._pids: dict[NodeId, int] = {}
         """The process that wrote the latest lines of each log."""
         self._latest_terms: defaultdict[int, int] = defaultdict(int)
-        self._unrecorded: list[tuple[int, int, NodeId]] = []
+        self._unrecorded_leaderships: list[tuple[int, int, NodeId]] = []
 
     def record_terms(self, recorder: Recorder) -> None:
         """Add the leaderships that the nodes have logged since the last call to the history."""
-        self._read(self._logs)
-        for term, group, node in sorted(self._unrecorded):
+        self._read(self._log_tails)
+        for term, group, node in sorted(self._unrecorded_leaderships):
             recorder.write("term", node=node, group=group, term=term)
-        self._unrecorded.clear()
+        self._unrecorded_leaderships.clear()
 
     def current_leadership(self, partition: str) -> Leadership:
         """Return the current leadership of a partition, which is named as in ``orders/0``."""
-        self._read(self._logs)
+        self._read(self._log_tails)
         group = self._observer.groups.get(partition)
         if group is None:
             return Leadership(partition=partition)
-        running = {node: pid for node in self._logs if (pid := self._processes.pid(node)) is not None}
+        running = {node: pid for node in self._log_tails if (pid := self._processes.pid(node)) is not None}
         return Leadership(
             partition=partition,
             latest_term=self._latest_terms[group],
             leading={
-                node: self._leading[node][group]
+                node: self._led_terms_by_node[node][group]
                 for node, pid in running.items()
-                if group in self._leading[node] and self._pids.get(node) == pid
+                if group in self._led_terms_by_node[node] and self._pids.get(node) == pid
             },
             replicas=[node for node, pid in running.items() if self._observer.holds(node, pid, partition)],
         )
 
-    def at_stop(self, before: Leadership, nodes: Iterable[NodeId]) -> Leadership:
+    def leadership_at_stop(self, before: Leadership, nodes: Iterable[NodeId]) -> Leadership:
         """Update the leadership snapshot `before` from the last log lines of `nodes`, which were killed or paused right
         after the snapshot was taken.
 
@@ -130,28 +130,28 @@ class Roles:
         for node in nodes:
             self._read([node])
             leading.pop(node, None)
-            if group in self._leading[node]:
-                leading[node] = self._leading[node][group]
+            if group in self._led_terms_by_node[node]:
+                leading[node] = self._led_terms_by_node[node][group]
         latest_term = max([before.latest_term, *leading.values()])
         return before.model_copy(update={"leading": leading, "latest_term": latest_term})
 
     def _read(self, nodes: Iterable[NodeId]) -> None:
         for node in nodes:
-            for line in self._logs[node].new_lines():
+            for line in self._log_tails[node].new_lines():
                 if match := _EVENT.search(line):
-                    self._apply(node, match)
+                    self._apply_log_event(node, match)
 
-    def _apply(self, node: NodeId, match: re.Match[str]) -> None:
+    def _apply_log_event(self, node: NodeId, match: re.Match[str]) -> None:
         if match[1] == "starting":
-            self._leading[node].clear()
+            self._led_terms_by_node[node].clear()
             if pid := re.search(r" pid=(\d+)", match.string):
                 self._pids[node] = int(pid[1])
         elif match[2] is not None:
             group = int(match[2])
             term = int(match[3])
             if match[1] == "leadership ended":
-                self._leading[node].pop(group, None)
+                self._led_terms_by_node[node].pop(group, None)
             else:
-                self._leading[node][group] = term
-                self._unrecorded.append((term, group, node))
+                self._led_terms_by_node[node][group] = term
+                self._unrecorded_leaderships.append((term, group, node))
                 self._latest_terms[group] = max(self._latest_terms[group], term)

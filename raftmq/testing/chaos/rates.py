@@ -13,14 +13,14 @@ MULTIPLE_MAX = 100
 _MULTIPLE = r"^(?:([0-9]+(?:\.[0-9]+)?)x )?max$"
 
 
-def multiple_of(rate: str) -> float:
+def parse_capacity_multiple(rate: str) -> float:
     """Return the multiple in a rate such as ``0.5x max``, or 0 if the text is not such a rate."""
     match = re.fullmatch(_MULTIPLE, rate)
     return float(match[1] or 1) if match else 0.0
 
 
 def _validate_rate(rate: object) -> int | str:
-    if isinstance(rate, str) and MULTIPLE_MIN <= multiple_of(rate) <= MULTIPLE_MAX:
+    if isinstance(rate, str) and MULTIPLE_MIN <= parse_capacity_multiple(rate) <= MULTIPLE_MAX:
         return rate
     if type(rate) is int and 1 <= rate <= RATE_MAX:
         return rate

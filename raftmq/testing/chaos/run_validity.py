@@ -53,13 +53,13 @@ def reasons_cannot_pass(experiment: Experiment) -> list[str]:
     reasons = [
         f"the property {name} needs {needed}; add that, or list only other properties in 'checks' and 'also'"
         for name in experiment.properties
-        if (needed := _missing_for(name, experiment))
+        if (needed := _missing_check_prerequisite(name, experiment))
     ]
     checks = _unreachable_minimums, _unchecked_bounds, _absent_targets, _faults_without_effect
     return reasons + [reason for check in checks for reason in check(experiment)]
 
 
-def _missing_for(name: str, experiment: Experiment) -> str:
+def _missing_check_prerequisite(name: str, experiment: Experiment) -> str:
     family = name.partition("-")[0] + "-"
     kinds = (_NEEDED_WORKLOADS.get(name) or _NEEDED_WORKLOADS.get(family, "")).split()
     if kinds and not any(plan.workload in kinds for plan in experiment.workloads):
@@ -120,7 +120,7 @@ def _unchecked_bounds(experiment: Experiment) -> Iterator[str]:
 def _absent_targets(experiment: Experiment) -> Iterator[str]:
     """Name the roles that the built-in topics lack. Other topics, such as an application's, are made during the run."""
     cluster = experiment.cluster
-    topics = {TOPIC: cluster.partitions} | experiment.separate_topics
+    topics = {TOPIC: cluster.partitions} | experiment.dedicated_topic_partitions
     for number, plan in enumerate(() if experiment.application else experiment.faults):
         if not isinstance(plan, Targeted) or not plan.has_raft_role:
             continue
@@ -169,7 +169,7 @@ def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> 
             yield f"{name} did not overload the nodes, which acknowledged {overall.reached:,.0f} records/s"
 
 
-def missed_schedule(faults: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def describe_late_faults(faults: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Describe each fault that began or ended much too late. Waiting for a turn, a role or a message does not count."""
     for fault in faults:
         allowed_s = max(LATE_S, fault.get("planned_s", 0) / 2)

@@ -29,7 +29,7 @@ from raftmq.config.models import TieredStorage
 from raftmq.core.metadata.feature_gates import TIERED_STORAGE
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
-from raftmq.testing.chaos.bucket_restore import CommandFailed, Commands
+from raftmq.testing.chaos.bucket_restore import CliRunner, CommandFailed
 from raftmq.testing.chaos.cluster_contents import record_contents
 from raftmq.testing.chaos.cluster_monitor import disk_bytes
 from raftmq.testing.chaos.cluster_setup import CONFIG_FILE, Settings
@@ -38,8 +38,14 @@ from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads import bulk
-from raftmq.testing.chaos.workloads.shared_state import Load
-from raftmq.testing.cluster_launcher import Processes, addresses, configuration, free_ports, running_cluster
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
+from raftmq.testing.cluster_launcher import (
+    NodeProcesses,
+    bootstrap_addresses,
+    configuration,
+    free_ports,
+    running_cluster,
+)
 from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
 
 DATA_FOLDERS = ("store/data", f"{STANDBY}/n1", f"{RESTORED}/n1")
@@ -77,7 +83,7 @@ class StorageFeatures:
         settings: Settings,
         bucket: str,
         arena: RunContext,
-        load: Load,
+        load: LoadContext,
         note: Callable[[str], None],
     ) -> None:
         assert experiment.storage is not None
@@ -86,21 +92,21 @@ class StorageFeatures:
         self._settings = settings
         self._arena = arena
         self._load = load
-        self._note = note
-        self._topics = [TOPIC, *experiment.separate_topics]
-        self._bulk = bulk.BulkTopic(self._plan, load, arena.nodes)
+        self._report_progress = note
+        self._topics = [TOPIC, *experiment.dedicated_topic_partitions]
+        self._bulk_topic = bulk.BulkTopic(self._plan, load, arena.nodes)
         self._folder = folder = settings.folder.resolve()
         (folder / "backup.key").write_text(secrets.token_hex(32))
-        self._backups = Commands(settings.python, folder, {}, ("--key-file", str(folder / "backup.key")))
-        self._mirrors = Commands(settings.python, folder, {})
+        self._backup_cli = CliRunner(settings.python, folder, {}, ("--key-file", str(folder / "backup.key")))
+        self._mirror_cli = CliRunner(settings.python, folder, {})
         self._backup_url = f"{bucket}/backups"
         delay_ms = max(10_000, round(100 * self._duration_s))  # a tenth of the run, so that objects are deleted in it
-        self._tiered = TieredStorage(
+        self._tiered_storage_config = TieredStorage(
             url=f"{bucket}/tiered", segment_ms=SEGMENT_MS, delete_delay_ms=delay_ms, sweep_interval_ms=delay_ms // 2
         )
         self._running, self._copying = AsyncExitStack(), AsyncExitStack()
-        self._standby: Processes | None = None
-        self._restore_points = 0
+        self._standby_cluster: NodeProcesses | None = None
+        self._restore_point_count = 0
         """Reset after the last upgrade, because earlier ones do not show that the backup has survived it."""
         self.joins_late = False
         """Whether the cluster started on a release that cannot use the bucket."""
@@ -111,11 +117,11 @@ class StorageFeatures:
         """Restart the new cluster with the object store, if its release supports one."""
         file = self._folder / CONFIG_FILE
         cause = "it has no tiered storage"
-        if await self._first_version() >= TIERED_STORAGE:
+        if await self._wait_for_cluster_version() >= TIERED_STORAGE:
             without_store = file.read_text()
             self.configure()
             try:
-                await self._restart()
+                await self._restart_all_nodes()
             except Exception as error:
                 if self._settings.previous_release is None:
                     raise
@@ -123,18 +129,20 @@ class StorageFeatures:
             else:
                 return
             file.write_text(without_store)  # that release may be installed without obstore
-            await self._restart()
+            await self._restart_all_nodes()
         self.joins_late = True
-        self._note(f"the storage features join after the upgrade, as the previous release cannot use buckets: {cause}")
+        self._report_progress(
+            f"the storage features join after the upgrade, as the previous release cannot use buckets: {cause}"
+        )
 
-    async def _restart(self) -> None:
+    async def _restart_all_nodes(self) -> None:
         processes = self._arena.processes
         await asyncio.gather(*map(processes.kill, processes.nodes))
         for node in processes.nodes:
             await processes.start(node)
         await processes.wait_ready()
 
-    async def _first_version(self) -> int:
+    async def _wait_for_cluster_version(self) -> int:
         """Wait until the new cluster has raised its version, and return that. A very old release reports none."""
         async with asyncio.timeout(_TIMEOUT_MS / 1000):
             while (version := (await self._arena.admin.cluster.describe()).version) is not None:
@@ -145,14 +153,14 @@ class StorageFeatures:
 
     async def fill(self, workloads: Workloads) -> None:
         """Fill the disks, let the features copy that, and add the load that replaces the oldest records."""
-        self._note(f"fill each node with {self._plan.fill_bytes:,} bytes")
-        await self._bulk.fill(self._arena.admin)
+        self._report_progress(f"fill each node with {self._plan.fill_bytes:,} bytes")
+        await self._bulk_topic.fill(self._arena.admin)
         sizes = await self._disk_sizes()
         self._load.recorder.write("storage", filled_bytes=min(sizes), bucket=self._backup_url.partition(":")[0])
-        start = partial(bulk.start, self._plan, self._arena.nodes, self._bulk.next_value)
+        start = partial(bulk.start, self._plan, self._arena.nodes, self._bulk_topic.next_value)
         await workloads.add("storage", self._plan.rate, start)
         if not self.joins_late:
-            await self._join()
+            await self._start_features()
             try:
                 await asyncio.wait_for(self._wait_for_uploads(), FINISH_S + sum(sizes) / FINISH_BYTES_PER_S)
             except TimeoutError:
@@ -161,7 +169,7 @@ class StorageFeatures:
     def configure(self) -> None:
         """Add the object store to cluster.yml. From now on, no node can start with a release that lacks it."""
         file = self._folder / CONFIG_FILE
-        section = {"tiered_storage": self._tiered.model_dump(exclude_defaults=True)}
+        section = {"tiered_storage": self._tiered_storage_config.model_dump(exclude_defaults=True)}
         document = yaml.safe_load(file.read_text()) | section
         document["limits"] = {"checkpoint_bytes": CHECKPOINT_BYTES} | document.get("limits", {})
         file.write_text(yaml.safe_dump(document))
@@ -169,28 +177,30 @@ class StorageFeatures:
     async def on_upgraded(self) -> None:
         """Continue after the upgrade that has raised the cluster version."""
         if self.joins_late:
-            await self._join()
+            await self._start_features()
             self._load.recorder.write("storage", joined_late=True)
-        self._restore_points = 0
-        self._load.start_endless("steady", self._mark_steady())
+        self._restore_point_count = 0
+        self._load.start_background_task("steady", self._mark_steady())
 
-    async def _join(self) -> None:
+    async def _start_features(self) -> None:
         """Turn on tiering, and start the backup and the mirror."""
-        for topic, size in ((TOPIC, LOCAL_BYTES), (bulk.TOPIC, self._bulk.retention_bytes // 2)):
+        for topic, size in ((TOPIC, LOCAL_BYTES), (bulk.TOPIC, self._bulk_topic.retention_bytes // 2)):
             await self._arena.admin.admin.alter_topic(
                 topic, tiered=True, local_retention_bytes=size, timeout_ms=_TIMEOUT_MS
             )
         standby = await self._running.enter_async_context(running_cluster(self._new_cluster(STANDBY)))
-        source = addresses(self._arena.processes)
+        source = bootstrap_addresses(self._arena.processes)
         every = f"{self._plan.backup_interval_s}s"
         # A second chain begins during the run, and the first one expires. At half the duration, a third full backup
         # would run just when the recovery is measured.
         chains = "--every", every, "--keep", every, "--full-every", f"{max(1, round(0.6 * self._duration_s))}s"
-        await self._keep_running(self._backups, "backup", self._backup_url, "--bootstrap", source, *chains)
-        clusters = "--from-raftmq", source, "--bootstrap", addresses(standby)
-        await self._keep_running(self._mirrors, "mirror", "run", "*", "--skip-deleted", *clusters)
-        self._standby = standby
-        self._note("tiered storage, the backup and the mirror have joined")
+        await self._start_background_command(
+            self._backup_cli, "backup", self._backup_url, "--bootstrap", source, *chains
+        )
+        clusters = "--from-raftmq", source, "--bootstrap", bootstrap_addresses(standby)
+        await self._start_background_command(self._mirror_cli, "mirror", "run", "*", "--skip-deleted", *clusters)
+        self._standby_cluster = standby
+        self._report_progress("tiered storage, the backup and the mirror have joined")
 
     async def finish(self) -> None:
         """Promote the standby, kill the idle cluster, restore it from the bucket, and record what all three hold."""
@@ -200,9 +210,9 @@ class StorageFeatures:
             async with asyncio.timeout(FINISH_S + held / FINISH_BYTES_PER_S):
                 await record_contents(self._arena.admin, SOURCE, self._topics, recorder)
                 sizes = [await self._remote_bytes(topic) for topic in (TOPIC, bulk.TOPIC)]
-                recorder.write("storage", tiered_bytes=sizes, restore_points=self._restore_points)
-                if self._standby is not None:
-                    await self._recover(self._standby)
+                recorder.write("storage", tiered_bytes=sizes, restore_points=self._restore_point_count)
+                if self._standby_cluster is not None:
+                    await self._fail_over_and_restore(self._standby_cluster)
         except TimeoutError:
             recorder.write("amiss", message="the promotion and the restore did not finish in time", late=True)
         except (CommandFailed, RaftmqError) as error:
@@ -215,31 +225,33 @@ class StorageFeatures:
     async def _disk_sizes(self) -> list[int]:
         return [await asyncio.to_thread(disk_bytes, self._arena.data_directory(node)) for node in self._arena.nodes]
 
-    async def _recover(self, standby: Processes) -> None:
+    async def _fail_over_and_restore(self, standby: NodeProcesses) -> None:
         # The next restore point may have begun under load, but the one after it has everything.
-        complete = self._restore_points + 2
-        self._note("promote the standby")
-        await self._mirrors.run("mirror", "promote", "*", "--yes", "--wait", "300", "--bootstrap", addresses(standby))
-        while self._restore_points < complete:  # noqa: ASYNC110
+        complete = self._restore_point_count + 2
+        self._report_progress("promote the standby")
+        await self._mirror_cli.run(
+            "mirror", "promote", "*", "--yes", "--wait", "300", "--bootstrap", bootstrap_addresses(standby)
+        )
+        while self._restore_point_count < complete:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         await self._copying.aclose()
         await asyncio.gather(*map(self._arena.processes.kill, self._arena.nodes))
-        await self._promote_copy(standby)
-        self._note("restore a new cluster from the bucket")
-        restored = self._new_cluster(RESTORED, self._tiered)
+        await self._record_and_write_to_copy(standby)
+        self._report_progress("restore a new cluster from the bucket")
+        restored = self._new_cluster(RESTORED, self._tiered_storage_config)
         places = "--config", str(self._folder / RESTORED / CONFIG_FILE), "--scratch", str(self._folder)
-        await self._backups.run("restore", self._backup_url, *places)
+        await self._backup_cli.run("restore", self._backup_url, *places)
         async with running_cluster(restored):
-            await self._promote_copy(restored)
+            await self._record_and_write_to_copy(restored)
 
-    async def _promote_copy(self, cluster: Processes) -> None:
+    async def _record_and_write_to_copy(self, cluster: NodeProcesses) -> None:
         """Record what a copy holds, and write to it. Raises RaftmqError if it is still read-only."""
-        async with connect(addresses(cluster)) as client:
+        async with connect(bootstrap_addresses(cluster)) as client:
             await record_contents(client, cluster.config.cluster, self._topics, self._load.recorder)
             async with client.transaction("successor") as transaction:
                 await transaction.send(TOPIC, b"new")
 
-    def _new_cluster(self, name: str, tiered: TieredStorage | None = None) -> Processes:
+    def _new_cluster(self, name: str, tiered: TieredStorage | None = None) -> NodeProcesses:
         """Configure a cluster of one node, because every further node needs room for another copy of the fill."""
         folder = self._folder / name
         folder.mkdir()
@@ -247,29 +259,29 @@ class StorageFeatures:
         (folder / CONFIG_FILE).write_text(dump(config))
         return self._settings.launch(config, config_file=folder / CONFIG_FILE, python=self._settings.python)
 
-    async def _keep_running(self, commands: Commands, *arguments: str) -> None:
+    async def _start_background_command(self, commands: CliRunner, *arguments: str) -> None:
         output = await self._copying.enter_async_context(commands.run_in_background(*arguments))
         await self._copying.enter_async_context(
-            _in_background(asyncio.create_task(self._watch_output(arguments[0], output)))
+            _cancel_on_exit(asyncio.create_task(self._watch_output(arguments[0], output)))
         )
 
     async def _watch_output(self, command: str, output: asyncio.StreamReader) -> None:
         """Count the restore points, and report a command that exits, which only the mirror may, once it is promoted."""
         while await output.readline():
-            self._restore_points += command == "backup"
+            self._restore_point_count += command == "backup"
         if command == "backup" or not self._load.stopping.is_set():
             self._load.recorder.write("amiss", message=f"'raftmq {command}' exited unexpectedly: see {command}.log")
 
     async def _wait_for_uploads(self) -> None:
         """Wait for a restore point, and for the upload of the fill."""
-        older_half = len(self._arena.nodes) * self._bulk.retention_bytes / 2
-        while not self._restore_points or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
+        older_half = len(self._arena.nodes) * self._bulk_topic.retention_bytes / 2
+        while not self._restore_point_count or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
     async def _mark_steady(self) -> None:
         await self._wait_for_uploads()
         self._load.recorder.write("steady")
-        self._note("the retained data is steady")
+        self._report_progress("the retained data is steady")
         self.steady.set()
 
     async def _remote_bytes(self, topic: str) -> int:
@@ -281,7 +293,7 @@ class StorageFeatures:
 
 
 @asynccontextmanager
-async def _in_background(task: asyncio.Task[None]) -> AsyncIterator[None]:
+async def _cancel_on_exit(task: asyncio.Task[None]) -> AsyncIterator[None]:
     try:
         yield
     finally:

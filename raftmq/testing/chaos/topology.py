@@ -16,7 +16,7 @@ from raftmq.config.default_paths import OVERRIDE_PREFIX
 from raftmq.config.models import ADMIN_FILE
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
-from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports
+from raftmq.testing.cluster_launcher import HOST, NodeProcesses, entry, free_ports
 
 PROTOCOLS = ("kafka", "amqp", "sqs")
 
@@ -36,14 +36,14 @@ class Topology:
     def nodes(self) -> tuple[NodeId, ...]:
         return tuple(NodeId(node.id) for node in self.config.nodes)
 
-    def ports_of(self, worker: str) -> dict[int, int]:
+    def worker_port_map(self, worker: str) -> dict[int, int]:
         """Map each node's advertised port to the port of the proxy, if any, through which `worker` connects to that
         node.
         """
         advertised = {node.id: self.config.node(NodeId(node.id)).client_address.port for node in self.config.nodes}
         return {port: self.routes.get(link(worker, node), (port, 0))[0] for node, port in advertised.items()}
 
-    def with_protocols(self, proxies: Iterable[str]) -> list[str]:
+    def with_all_protocol_proxies(self, proxies: Iterable[str]) -> list[str]:
         """Return the given proxy names, plus the Kafka, AMQP and SQS proxies of each node whose gRPC client proxy is
         among them.
         """
@@ -52,9 +52,11 @@ class Topology:
         return names + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
 
     @property
-    def client_links(self) -> list[str]:
+    def client_proxy_names(self) -> list[str]:
         """The names of the proxies through which an application dials the nodes."""
-        return self.with_protocols(name for node in self.nodes if (name := link("clients", node)) in self.routes)
+        return self.with_all_protocol_proxies(
+            name for node in self.nodes if (name := link("clients", node)) in self.routes
+        )
 
     def dialed_ports(self, node: NodeId) -> dict[str, int]:
         """Return the port at which an application reaches a node, by protocol. It may be that of a proxy."""
@@ -168,10 +170,10 @@ def build(
 # -- starting nodes ----------------------------------------------------------------------------------------------------
 
 
-class Launch(Protocol):
+class ProcessesFactory(Protocol):
     """A factory that creates the node processes for a configuration file, with ``python`` as their interpreter."""
 
-    def __call__(self, config: ClusterConfig, *, config_file: Path, python: str) -> Processes: ...
+    def __call__(self, config: ClusterConfig, *, config_file: Path, python: str) -> NodeProcesses: ...
 
 
 _LAUNCHER = """\
@@ -188,7 +190,7 @@ exec "{python}" "$@"
 """
 
 
-class Launcher:
+class LaunchScript:
     """A shell script that stands in for the Python interpreter of the nodes.
 
     It first runs the node's own shell lines, which preload the fault library or install the fault wrappers. A node

@@ -17,13 +17,13 @@ Variants = Mapping[str, Mapping[str, type[BaseModel]]]
 """For each list whose items come in several kinds, such as ``faults``, the model of each kind."""
 
 
-def problems_of(error: ValidationError, root: type[BaseModel], variants: Variants) -> list[str]:
+def describe_problems(error: ValidationError, root: type[BaseModel], variants: Variants) -> list[str]:
     """Return one line per mistake, which begins with the path of its key."""
     by_key: dict[Location, tuple[Any, list[ErrorDetails]]] = {}
     for detail in error.errors():
         if detail["type"] == "too_short" and detail["input"]:
             continue  # the list is too short only because its items are invalid
-        location, section = _resolve(detail["loc"], root, variants)
+        location, section = _resolve_error_location(detail["loc"], root, variants)
         by_key.setdefault(location, (section, []))[1].append(detail)
     return [
         line
@@ -32,7 +32,7 @@ def problems_of(error: ValidationError, root: type[BaseModel], variants: Variant
     ]
 
 
-def _resolve(location: Location, root: type[BaseModel], variants: Variants) -> tuple[Location, Any]:
+def _resolve_error_location(location: Location, root: type[BaseModel], variants: Variants) -> tuple[Location, Any]:
     """Strip union tags from a Pydantic error location, and return it with the model that contains its last key."""
     steps: list[int | str] = []
     section: Any = root

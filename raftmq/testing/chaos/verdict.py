@@ -54,7 +54,7 @@ Detecting a silent leader takes up to two, and votes may split.
 """
 
 
-class Level(Enum):
+class RunOutcome(Enum):
     PASS = "PASS"  # noqa: S105  no password
     FAIL = "FAIL"
     INVALID = "INVALID"
@@ -90,7 +90,7 @@ class PropertyResult:
 @frozen
 class Verdict:
     experiment: str
-    level: Level
+    level: RunOutcome
     reasons: tuple[str, ...]
     """The reasons why the verdict is not PASS."""
     judged: tuple[PropertyResult, ...] = ()
@@ -104,15 +104,15 @@ class Verdict:
 def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Verdict:
     """Check a history against its properties, and return the verdict."""
     faults = [with_role_checked(fault) for fault in faults]
-    figures = _figures(events, faults)
+    figures = _run_statistics(events, faults)
     # Directly observed violations make the run a FAIL, whatever else happened.
     wrong = [f"{fault['name']}: {fault['violation']}" for fault in faults if fault.get("violation")] + events.amiss
     if events.broken:
         # Skip the properties, because the gaps in an aborted history would look like data loss.
-        level = Level.FAIL if wrong else Level.INVALID
+        level = RunOutcome.FAIL if wrong else RunOutcome.INVALID
         return Verdict(experiment.name, level, (*wrong, *events.broken), (), figures, tuple(faults))
-    bounds = _bounds(experiment, events, faults)
-    if warnings := _warn_of_stalls(experiment, events, faults):
+    bounds = _scaled_time_limits(experiment, events, faults)
+    if warnings := _stall_warnings(experiment, events, faults):
         figures["warnings"] = warnings
     promised = properties.bounded_properties(bounds)
     named = {*experiment.properties, *promised}
@@ -132,16 +132,16 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     judged.sort(key=lambda property_: not property_.name.startswith("application-"))
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong
-    (empty if _is_strained(events) else broken).extend(events.late)
+    (empty if _was_machine_overloaded(events) else broken).extend(events.late)
     empty += _no_evidence_reasons(experiment, judged, figures, faults)
     empty += run_validity.missed_rates(load_figures.workload_figures(events), experiment.minimum)
-    empty += run_validity.missed_schedule(faults)
+    empty += run_validity.describe_late_faults(faults)
     if broken:
-        level = Level.FAIL
+        level = RunOutcome.FAIL
     elif empty:
-        level = Level.INVALID
+        level = RunOutcome.INVALID
     else:
-        level = Level.PASS
+        level = RunOutcome.PASS
     if events.life and any(result.violations and result.name.startswith("application-") for result in judged):
         steps = [f"{time / 1e6:9.3f} s  {text}" for time, text in events.life.steps]
         figures["message_life"] = [events.life.title, *steps]
@@ -153,13 +153,13 @@ def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
     if not fault["fired"] or not fault.get("role"):
         return fault
     if "role_proof" in fault:
-        missed = RoleProof.model_validate(fault["role_proof"]).why_missed()
+        missed = RoleProof.model_validate(fault["role_proof"]).why_role_unconfirmed()
     else:
         missed = f"there is no evidence that the target had the role '{fault['role']}'"
     return fault | {"fired": False, "error": missed} if missed else fault
 
 
-def _bounds(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Bounds:
+def _scaled_time_limits(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Bounds:
     """Return the experiment's time limits, extended if the cluster's election timeout is longer than the one second
     that they assume."""
     cluster = experiment.cluster
@@ -169,29 +169,29 @@ def _bounds(experiment: Experiment, events: History, faults: Sequence[dict[str, 
         if values[name] is not None:
             values[name] += longer_s
     if (wait_s := values.pop("wait_s_max")) is not None:
-        limit = WaitLimit(wait_s, wait_limits.find_periods(experiment, faults, is_default=False))
+        limit = WaitLimit(wait_s, wait_limits.periods_with_limit(experiment, faults, is_default=False))
         values["client_wait"] = limit if experiment.workloads else None
         values["application_wait"] = limit if "application-resumes" in experiment.properties else None
     else:
-        periods = wait_limits.find_periods(experiment, faults, is_default=True)
-        limit = WaitLimit(wait_limits.derive_default_s(experiment), periods)
+        periods = wait_limits.periods_with_limit(experiment, faults, is_default=True)
+        limit = WaitLimit(wait_limits.default_wait_limit_s(experiment), periods)
         values["client_wait"] = limit if limit.can_be_exceeded and waits.list_clients(events) else None
     return Bounds(**values, retention_bytes=cluster.retention_bytes)
 
 
-def _warn_of_stalls(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> list[str]:
+def _stall_warnings(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> list[str]:
     """Describe the stalls of an application whose experiment sets no limit for them."""
     if experiment.bounds.wait_s_max is not None:
         return []
-    periods = wait_limits.find_periods(experiment, faults, is_default=False)
-    stalls = progress.find_stalls(events, WaitLimit(wait_limits.derive_default_s(experiment), periods))
+    periods = wait_limits.periods_with_limit(experiment, faults, is_default=False)
+    stalls = progress.find_stalls(events, WaitLimit(wait_limits.default_wait_limit_s(experiment), periods))
     return [f"{progress.describe_wait(stall)}; set 'bounds.wait_s_max' to make this a FAIL" for stall in stalls]
 
 
-def _is_strained(events: History) -> bool:
+def _was_machine_overloaded(events: History) -> bool:
     """Return whether the machine was so busy after the last fault that missed time bounds are inconclusive."""
     healed = liveness.healed_at(events) or 0
-    return events.stalled_s(healed, events.end) > STRAINED * (events.end - healed) / 1e6
+    return events.cpu_stall_seconds(healed, events.end) > STRAINED * (events.end - healed) / 1e6
 
 
 def judge_folder(folder: Path) -> tuple[Verdict, History]:
@@ -215,7 +215,7 @@ def _no_evidence_reasons(
     reasons = [
         f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: "
         f"{fault.get('error') or 'it had no measurable effect'}"
-        for fault in _invalidating_misses(faults, experiment.minimum.repeats_fired)
+        for fault in _faults_that_invalidate_run(faults, experiment.minimum.repeats_fired)
     ]
     minimum = experiment.minimum
     fired = sum(fault["fired"] for fault in faults)
@@ -238,13 +238,13 @@ def _no_evidence_reasons(
         if plan.repeat is not None and hits < plan.repeat.hits:
             reasons.append(f"faults[{number}] hit only {hits} times; a valid run needs at least {plan.repeat.hits}")
     if experiment.storage is not None:
-        reasons += _idle_storage(experiment.storage, figures.get("storage", {}))
+        reasons += _idle_storage_features(experiment.storage, figures.get("storage", {}))
     if unseen := [property_.name for property_ in judged if property_.wanted and not property_.examined]:
         reasons.append(f"there was nothing to examine for {', '.join(unseen)}")
     return reasons
 
 
-def _idle_storage(plan: StoragePlan, done: dict[str, Any]) -> list[str]:
+def _idle_storage_features(plan: StoragePlan, done: dict[str, Any]) -> list[str]:
     """Name the storage features that did nothing. A mirror that copied nothing leaves ``promotion`` unexamined."""
     idle = {
         f"a node held less than the fill of {plan.fill_bytes:,} bytes": done.get("filled_bytes", 0) < plan.fill_bytes,
@@ -254,7 +254,7 @@ def _idle_storage(plan: StoragePlan, done: dict[str, Any]) -> list[str]:
     return [reason for reason, applies in idle.items() if applies]
 
 
-def _invalidating_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
+def _faults_that_invalidate_run(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
     """Return the faults that did not take effect. Failed occurrences of a repeating fault are left out if at least the
     fraction `share` of its occurrences took effect.
     """
@@ -264,7 +264,7 @@ def _invalidating_misses(faults: Sequence[dict[str, Any]], share: float) -> list
     return [fault for fault in faults if not fault["fired"] and fault.get("repeat_of") not in proven]
 
 
-def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def _run_statistics(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any]:
     outcomes = Counter(events.sends.outcome)
     healed = liveness.healed_at(events)
     figures: dict[str, Any] = {
@@ -277,11 +277,11 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         "polled": len(events.polls),
         "read_at_the_end": sum(len(log.offset) for log in events.final.values()),
         "faults_fired": sum(fault["fired"] for fault in faults),
-        "sent_in_faults": count_in_faults(events, events.sends.invoked),
-        "polled_in_faults": count_in_faults(events, events.polls.time),
-        "stalled_s": round(events.stalled_s(0, events.end), 1),
+        "sent_in_faults": count_during_faults(events, events.sends.invoked),
+        "polled_in_faults": count_during_faults(events, events.polls.time),
+        "stalled_s": round(events.cpu_stall_seconds(0, events.end), 1),
         "resources": resources(events),
-        **latencies(events),
+        **latency_figures(events),
         **service(events),
         "waits": list_longest_waits(events),
     }
@@ -316,12 +316,12 @@ def _rate_figures(workload: load_figures.WorkloadFigures) -> dict[str, Any]:
     return {name: round(rate, 1) for name, rate in rates.items()} | measured
 
 
-def count_in_faults(events: History, times: Sequence[int]) -> int:
+def count_during_faults(events: History, times: Sequence[int]) -> int:
     """Return how many of the sorted `times` fall into a period in which a fault was active."""
     return sum(bisect_left(times, end) - bisect_left(times, begin) for begin, end in events.fault_spans)
 
 
-def latencies(events: History) -> dict[str, Any]:
+def latency_figures(events: History) -> dict[str, Any]:
     """Return the p99 acknowledgement latency before the first fault and at the end of the run, and the recovery time:
     the seconds from the last fault until the p99 was normal again, by the limit of the property ``liveness``.
 
@@ -372,7 +372,7 @@ def list_longest_waits(events: History) -> list[dict[str, Any]]:
             "began_s": round(wait.begin / 1e6, 1),
             "waited_s": round(wait.seconds, 1),
         }
-        for wait in waits.find_longest(all_waits, events.fault_spans)
+        for wait in waits.find_longest_per_client(all_waits, events.fault_spans)
     ]
 
 

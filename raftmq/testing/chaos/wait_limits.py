@@ -29,7 +29,7 @@ class Disruption(TypedDict):
     links: list[Link]
 
 
-def derive_default_s(experiment: Experiment) -> float:
+def default_wait_limit_s(experiment: Experiment) -> float:
     """Return ten election timeouts, or twice a timeout that the experiment makes clients sit out, if that is longer."""
     cluster = experiment.cluster
     groups = [plan for plan in experiment.workloads if isinstance(plan, ConsumerGroup) and plan.zombies]
@@ -37,7 +37,7 @@ def derive_default_s(experiment: Experiment) -> float:
     return max(SHORTEST_LIMIT_MS, ELECTION_TIMEOUTS * cluster.election_timeout_ms, 2 * sat_out_ms) / 1000
 
 
-def find_periods(
+def periods_with_limit(
     experiment: Experiment, faults: Sequence[Mapping[str, Any]], *, is_default: bool
 ) -> tuple[Period, ...]:
     """Return the periods in which a limit applies, given the log of the faults.
@@ -46,7 +46,7 @@ def find_periods(
     for ``bounds.acknowledged_s`` after its restart.
     """
     cluster = experiment.cluster
-    spans = [_find_span(fault) for fault in faults]
+    spans = [_fault_span(fault) for fault in faults]
     restart_us = round(experiment.bounds.acknowledged_s * 1e6)
     restarts = [(end, end + restart_us, lost["nodes"]) for _, end, lost in spans if lost]
     edges = {time for begin, end, _ in [*spans, *restarts] for time in (begin, end)}
@@ -72,7 +72,7 @@ def find_periods(
     return tuple(periods)
 
 
-def _find_span(fault: Mapping[str, Any]) -> tuple[int, int, Disruption | None]:
+def _fault_span(fault: Mapping[str, Any]) -> tuple[int, int, Disruption | None]:
     return round(fault["injected_s"] * 1e6), round(fault["healed_s"] * 1e6), fault.get("disruption")
 
 

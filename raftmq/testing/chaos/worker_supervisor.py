@@ -56,12 +56,12 @@ class Worker:
 
     def __init__(self, name: str, history: Path, python: str) -> None:
         self.name = name
-        self._history = history
+        self._history_path = history
         self._python = python
-        self._may_live = asyncio.Event()
-        self._may_live.set()
+        self._may_run = asyncio.Event()
+        self._may_run.set()
         self._process: asyncio.subprocess.Process | None = None
-        self._killed: asyncio.subprocess.Process | None = None
+        self._last_killed_process: asyncio.subprocess.Process | None = None
         """The last process that a fault killed. The worker may be revived before that exit is noticed."""
 
     @property
@@ -74,10 +74,10 @@ class Worker:
         life = 0
         try:
             while True:
-                await self._may_live.wait()
+                await self._may_run.wait()
                 life += 1
                 overrides = {
-                    "history": worker_history_path(self._history, f"{self.name}.{life}"),
+                    "history": worker_history_path(self._history_path, f"{self.name}.{life}"),
                     "first": next(first_values),
                 }
                 process = await self._start(task.model_copy(update=overrides))
@@ -86,21 +86,21 @@ class Worker:
                     status = await process.wait()
                 finally:
                     stopper.cancel()
-                if process is not self._killed:
+                if process is not self._last_killed_process:
                     raise OSError(f"{self.name} exited unexpectedly with status {status}: see {self._log.name}")
         finally:
-            await self._end()
+            await self._end_process()
 
     async def kill(self) -> None:
         """Kill the process with SIGKILL. It stays down until `revive` is called."""
-        self._may_live.clear()
+        self._may_run.clear()
         if self._process is not None and self.pid is not None:
-            self._killed = self._process
+            self._last_killed_process = self._process
             self._process.kill()
             await self._process.wait()
 
     def revive(self) -> None:
-        self._may_live.set()
+        self._may_run.set()
 
     def pause(self) -> None:
         self._signal(signal.SIGSTOP)
@@ -114,7 +114,7 @@ class Worker:
 
     @property
     def _log(self) -> Path:
-        return self._history.with_name(f"{self.name}.log")
+        return self._history_path.with_name(f"{self.name}.log")
 
     async def _start(self, task: Task) -> asyncio.subprocess.Process:
         with self._log.open("ab") as log:
@@ -131,7 +131,7 @@ class Worker:
         process.stdin.write(task.model_dump_json().encode() + b"\n")
         return process
 
-    async def _end(self) -> None:
+    async def _end_process(self) -> None:
         process = self._process
         if process is None or process.returncode is not None:
             return
@@ -163,10 +163,10 @@ class WorkerProcesses:
     async def run(self, name: str, task: Task, stopping: asyncio.Event) -> None:
         """Keep a worker running until cancelled. Raises OSError if it exits without being killed by a fault."""
         worker = self.workers[name] = Worker(name, self.history, self.python)
-        overrides = {"ports": self.topology.ports_of(name), "tls": self.topology.tls}
+        overrides = {"ports": self.topology.worker_port_map(name), "tls": self.topology.tls}
         await worker.run(task.model_copy(update=overrides), stopping)
 
-    async def wait_begun(self, names: Sequence[str]) -> None:
+    async def wait_until_started(self, names: Sequence[str]) -> None:
         """Wait until these workers have started, which takes seconds on a busy machine. Raises TimeoutError
         otherwise."""
         async with asyncio.timeout(BEGIN_SECONDS):

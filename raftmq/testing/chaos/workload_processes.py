@@ -21,9 +21,9 @@ from raftmq.testing.chaos.experiment import Experiment, Produce, WorkloadPlan, p
 from raftmq.testing.chaos.worker_supervisor import first_values
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
 from raftmq.testing.history.jsonl_recorder import Recorder, worker_history_path
-from raftmq.testing.load.processes import OutcomeT, Signals, Worker
+from raftmq.testing.load.processes import ControlChannel, OutcomeT, Worker
 
 T = TypeVar("T")
 
@@ -33,8 +33,8 @@ class LoadProcess(Worker[OutcomeT]):
 
 
 @frozen
-class _Clients:
-    """What a load process serves. `settings` are the fields of its ``Load``."""
+class _LoadProcessSpec:
+    """What a load process serves. `settings` are the fields of its ``LoadContext``."""
 
     settings: dict[str, Any]
     history: Path
@@ -44,12 +44,12 @@ class _Clients:
     process: int
     rate: float
 
-    async def run(self, signals: Signals) -> None:
+    async def run(self, signals: ControlChannel) -> None:
         os.setsid()  # Linux may share the CPUs by session, and the load must not use up the share of the faults
         if endpoints := self.settings["sqs_endpoints"]:
             workloads.sqs.prepare(endpoints)
         with Recorder.for_worker(self.history, self.began_ns, self.first, may_be_killed=False) as recorder:
-            runner = WorkloadRunner(Load(recorder=recorder, **self.settings), self.name, self.process, self.rate)
+            runner = WorkloadRunner(LoadContext(recorder=recorder, **self.settings), self.name, self.process, self.rate)
             await signals.serve(runner)
             await runner.close()
 
@@ -60,23 +60,24 @@ class Workloads:
     The methods raise LoadError if a workload has crashed.
     """
 
-    def __init__(self, experiment: Experiment, seed: int, load: Load, history: Path) -> None:
+    def __init__(self, experiment: Experiment, seed: int, load: LoadContext, history: Path) -> None:
         self._experiment = experiment
         self._seed = seed
         self._load = load
-        self._history = history
-        self._own = WorkloadRunner(load)
-        self._processes: list[tuple[LoadProcess[None], Callable[[Load], None]]] = []
+        self._history_path = history
+        self._main_process_runner = WorkloadRunner(load)
+        self._processes: list[tuple[LoadProcess[None], Callable[[LoadContext], None]]] = []
 
     async def add(
-        self, name: str, rate: float, start: Callable[[Load], None], process: int = 0, **overrides: Any
+        self, name: str, rate: float, start: Callable[[LoadContext], None], process: int = 0, **overrides: Any
     ) -> None:
-        """Create a process in which `start` will start clients. `overrides` overrides fields of their ``Load``."""
+        """Create a process in which `start` will start clients. `overrides` overrides fields of their
+        ``LoadContext``."""
         load = self._load
         shared = ("bootstrap", "topic", "partitions", "tls", "kafka_bootstrap", "amqp_addresses")
         settings = {field: getattr(load, field) for field in shared} | {"sqs_endpoints": ()} | overrides
-        history = worker_history_path(self._history, f"load-{len(self._processes) + 1}")
-        clients = _Clients(settings, history, load.recorder.began_ns, next(first_values), name, process, rate)
+        history = worker_history_path(self._history_path, f"load-{len(self._processes) + 1}")
+        clients = _LoadProcessSpec(settings, history, load.recorder.began_ns, next(first_values), name, process, rate)
         # The first process waits for the imports.
         self._processes.append((await asyncio.to_thread(LoadProcess, clients), start))
 
@@ -91,7 +92,7 @@ class Workloads:
         for process, _ in self._processes:
             await process.ready()
         assert self._load.worker_processes is not None
-        await self._load.worker_processes.wait_begun(workloads.process_names(plans))
+        await self._load.worker_processes.wait_until_started(workloads.process_names(plans))
         await asyncio.gather(*(process.call(WorkloadRunner.start, start) for process, start in self._processes))
 
     async def _add_workload(self, number: int, plan: WorkloadPlan) -> None:
@@ -99,7 +100,7 @@ class Workloads:
         start = partial(workloads.start, plan, number=number, seed=self._seed)
         overrides: dict[str, Any] = {"sqs_endpoints": self._load.sqs_endpoints} if plan.workload == "sqs" else {}
         if isinstance(plan, Produce) and plan.topic:
-            overrides = {"topic": plan.topic, "partitions": self._experiment.separate_topics[plan.topic]}
+            overrides = {"topic": plan.topic, "partitions": self._experiment.dedicated_topic_partitions[plan.topic]}
         if isinstance(plan, Produce) and plan.multiple:
             for i in range(plan.producers):
                 await self.add(
@@ -108,19 +109,21 @@ class Workloads:
         else:
             await self.add(name, planned_rate(plan), start, **overrides)
 
-    async def run_in_each(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
+    async def run_in_each_process(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
         """Run a method of ``WorkloadRunner`` in all processes at once, and return the results."""
-        return await asyncio.gather(phase(self._own), *(process.call(phase) for process, _ in self._processes))
+        return await asyncio.gather(
+            phase(self._main_process_runner), *(process.call(phase) for process, _ in self._processes)
+        )
 
     async def total(self, phase: Callable[[WorkloadRunner], Awaitable[float]]) -> float:
-        return sum(await self.run_in_each(phase))
+        return sum(await self.run_in_each_process(phase))
 
     async def counts(self) -> Counter[str]:
-        return sum(await self.run_in_each(WorkloadRunner.counts), Counter())
+        return sum(await self.run_in_each_process(WorkloadRunner.counts), Counter())
 
-    def topics(self) -> list[Load]:
+    def topics(self) -> list[LoadContext]:
         """Return the main process's load, and a copy of it for each separate topic."""
-        separate = self._experiment.separate_topics.items()
+        separate = self._experiment.dedicated_topic_partitions.items()
         return [self._load, *(replace(self._load, topic=name, partitions=count) for name, count in separate)]
 
     async def finish(self) -> None:
@@ -130,4 +133,4 @@ class Workloads:
             await process.outcome()
 
     async def close(self) -> None:
-        await asyncio.gather(self._own.close(), *(process.close() for process, _ in self._processes))
+        await asyncio.gather(self._main_process_runner.close(), *(process.close() for process, _ in self._processes))

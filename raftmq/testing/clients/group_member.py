@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.client._consume.membership import CoordinatorCalls, Partition
+from raftmq.client._consume.membership import CoordinatorClient, Partition
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.common.rpc import AnyMethod
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownMember
@@ -30,16 +30,16 @@ class OffsetCommit:
     """Whether an earlier attempt may have committed the refused offsets."""
 
 
-class RecordedCalls(CoordinatorCalls, ABC):
+class RecordedOffsetCalls(CoordinatorClient, ABC):
     """Takes over a consumer's calls for offsets, so that even its automatic commits reach the history."""
 
     def __init__(self, consumer: GroupConsumer) -> None:
-        commits = consumer._commits
+        commits = consumer._committer
         super().__init__(commits._calls.router, commits._calls.group)
         self._consumer = consumer
 
     def install(self) -> None:
-        self._consumer._commits._calls = self
+        self._consumer._committer._calls = self
 
     @abstractmethod
     def record_commit(self, commit: OffsetCommit) -> AbstractContextManager[None]:
@@ -49,7 +49,9 @@ class RecordedCalls(CoordinatorCalls, ABC):
         if not isinstance(request, groups_pb2.CommitOffsetsRequest):
             return await super().call(method, request, **options)
         offsets = {(entry.topic, entry.partition): entry.offset for entry in request.offsets}
-        starts = (self._consumer._taking.keys() - self._consumer._commits.committed.keys()) & offsets.keys()
+        starts = (
+            self._consumer._starting_partitions.keys() - self._consumer._committer.committed.keys()
+        ) & offsets.keys()
         commit = OffsetCommit(request.member_id, request.member_epoch, offsets, starts)
         with self.record_commit(commit):
             response = await super().call(method, request, **options)
@@ -58,7 +60,7 @@ class RecordedCalls(CoordinatorCalls, ABC):
         return response
 
 
-def use_member_ids(consumer: GroupConsumer, new_id: Callable[[], str]) -> None:
+def set_member_id_factory(consumer: GroupConsumer, new_id: Callable[[], str]) -> None:
     """Replace the random member ids of a consumer that has not joined yet, so that a run can be repeated."""
     consumer._membership.new_id = new_id
     consumer._membership.member_id = new_id()
@@ -73,7 +75,7 @@ async def try_commit(consumer: GroupConsumer) -> None:
             raise
 
 
-async def oversleep(consumer: GroupConsumer, sleep: Callable[[], Awaitable[object]]) -> None:
+async def simulate_process_pause(consumer: GroupConsumer, sleep: Callable[[], Awaitable[object]]) -> None:
     """Imitate a paused process, which sends no heartbeats, and commits before it notices its expired session."""
     await consumer._membership.stop()
     await sleep()

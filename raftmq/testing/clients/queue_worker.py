@@ -12,7 +12,7 @@ from raftmq.client.queue_message import QueueMessage
 Kind = Literal["ack", "release", "retry", "park", "extend"]
 """The calls that a worker can make for a message."""
 Action = Literal[Kind, "slow", "late", "longer", "shorter", "contradict", "forget"]
-"""What a worker does with a message. See `ErraticWorker.act`."""
+"""What a worker does with a message. See `ErraticWorker.perform_action`."""
 _FINAL: tuple[Kind, ...] = "ack", "release", "retry", "park"
 
 
@@ -31,7 +31,7 @@ class Timing(NamedTuple):
 
 
 class ErraticWorker(ABC):
-    """A subclass receives the messages, passes them to ``act``, and records each call in its history."""
+    """A subclass receives the messages, passes them to ``perform_action``, and records each call in its history."""
 
     def __init__(self, rng: Random, lease_ms: int, timing: Timing) -> None:
         self._rng = rng
@@ -41,7 +41,7 @@ class ErraticWorker(ABC):
     def choose(self, weights: Sequence[tuple[Action, int]]) -> Action:
         return self._rng.choices([action for action, _ in weights], [weight for _, weight in weights])[0]
 
-    async def act(self, message: QueueMessage, action: Action) -> None:
+    async def perform_action(self, message: QueueMessage, action: Action) -> None:
         rng = self._rng
         lease_ms = self._lease_ms
         timing = self._timing
@@ -72,13 +72,15 @@ class ErraticWorker(ABC):
 
     @abstractmethod
     async def settle(self, message: QueueMessage, kind: Kind, alone_ms: int | None = None) -> None:
-        """Make the call with ``_call``, and record it and its outcome. A RaftmqError must not escape."""
+        """Make the call with ``_send_settlement``, and record it and its outcome. A RaftmqError must not escape."""
 
     @abstractmethod
     async def sleep(self, seconds: float) -> None:
         """Spend time on a message."""
 
-    async def _call(self, message: QueueMessage, kind: Kind, alone_ms: int | None, processed_key: bytes = b"") -> bool:
+    async def _send_settlement(
+        self, message: QueueMessage, kind: Kind, alone_ms: int | None, processed_key: bytes = b""
+    ) -> bool:
         """Make one call, and return whether it was a retry of a message that had no attempt left.
 
         `alone_ms` is the length of a lease that applies to this message only.

@@ -1,6 +1,6 @@
 """Prepares the topic of a conformance experiment, and afterwards compares the program's output with the stored records.
 
-The suite runs it as the application's ``setup`` and ``check``: ``python -m ...referee setup|check EXPERIMENT``.
+The suite runs it as the application's ``set_up_topic`` and ``check``: ``python -m ...referee setup|check EXPERIMENT``.
 In some experiments, one of `STEPS_BESIDE` runs beside the program.
 """
 
@@ -48,7 +48,7 @@ class StoredValue(NamedTuple):
     offset: int
 
 
-async def setup(client: Client, experiment: str) -> None:
+async def set_up_topic(client: Client, experiment: str) -> None:
     is_overloaded = experiment == "overload"
     queue = QueueSettings(
         lease_ms=3_000, attempts_max=0, backoff_first_ms=100, max_depth_records=20 if is_overloaded else 0
@@ -61,7 +61,7 @@ async def setup(client: Client, experiment: str) -> None:
         await client.admin.set_quota("application", requests_per_s=150)
 
 
-async def until_members_read(client: Client) -> None:
+async def wait_for_first_commit(client: Client) -> None:
     """Wait for the group's first commit, which is about when the experiment's faults begin to count."""
     while True:
         with suppress(NotFound):
@@ -70,21 +70,21 @@ async def until_members_read(client: Client) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def send_slow(client: Client) -> None:
-    await until_members_read(client)
+async def send_slow_record(client: Client) -> None:
+    await wait_for_first_commit(client)
     async with client.producer(TOPIC) as producer:
         await producer.send(SLOW.encode())
 
 
-async def send_both(client: Client) -> None:
+async def send_slow_and_failing_records(client: Client) -> None:
     """Send the failing record late too, because a crash during the program's start only makes a run INVALID."""
-    await send_slow(client)
+    await send_slow_record(client)
     async with client.producer(TOPIC) as producer:
         await producer.send(FAILS_ONCE.encode(), deliver_after_ms=FAILURE_DELAY_MS)
 
 
 async def add_partitions(client: Client) -> None:
-    await until_members_read(client)
+    await wait_for_first_commit(client)
     await client.admin.alter_topic(TOPIC, partitions=GROWN_PARTITIONS)
     while True:  # the fault may begin to wait for this line later
         print("added", flush=True)
@@ -118,7 +118,9 @@ def violations(log: Sequence[StoredValue], outputs: Mapping[str, Output], experi
     yield from _producer_violations(log, outputs["produce.1"])
     yield from _placement_violations(log, GROWN_PARTITIONS if experiment == ADDED_PARTITIONS else PARTITIONS)
     for role in ("work", "consume"):
-        handled = {name: _values(output, "handled") for name, output in outputs.items() if name.startswith(role)}
+        handled = {
+            name: _values_with_label(output, "handled") for name, output in outputs.items() if name.startswith(role)
+        }
         counts = Counter(value for values in handled.values() for value in values)
         yield from (f"'{role}' never handled record {record.value}" for record in log if record.value not in counts)
         # A member's session ends too shortly before its handler does.
@@ -129,7 +131,7 @@ def violations(log: Sequence[StoredValue], outputs: Mapping[str, Output], experi
             yield from _order_violations(log, name, values)
 
 
-def _values(output: Output, word: str) -> list[str]:
+def _values_with_label(output: Output, word: str) -> list[str]:
     return [words[1] for words in output if len(words) > 1 and words[0] == word]
 
 
@@ -141,8 +143,8 @@ def _producer_violations(log: Sequence[StoredValue], output: Output) -> Iterator
     receipts = {tuple(words[1:]) for words in output if words[:1] == ["stored"]}
     places = {tuple(map(str, record)) for record in numbered}
     yield from (f"the receipt '{' '.join(receipt)}' matches no record" for receipt in sorted(receipts - places))
-    reported = {*_values(output, "stored"), *_values(output, "failed")}
-    sent = [int(count) for count in _values(output, "done") if count.isdecimal()]
+    reported = {*_values_with_label(output, "stored"), *_values_with_label(output, "failed")}
+    sent = [int(count) for count in _values_with_label(output, "done") if count.isdecimal()]
     expected = {*map(str, range(max(sent, default=0))), *copies}
     yield from (f"record {value} got neither a receipt nor an error" for value in sorted(expected - reported))
     by_partition: dict[int, list[int]] = defaultdict(list)
@@ -179,10 +181,14 @@ async def main(step: str, experiment: str) -> int:
         os.environ.pop(name, None)
     async with connect(os.environ["RAFTMQ_BOOTSTRAP"], tls=os.environ["RAFTMQ_CHAOS_ADMIN_TLS"]) as client:
         if step == "setup":
-            await setup(client, experiment)
+            await set_up_topic(client, experiment)
             return 0
         if step != "check":
-            await {"send-slow": send_slow, "send-both": send_both, "add-partitions": add_partitions}[step](client)
+            await {
+                "send-slow": send_slow_record,
+                "send-both": send_slow_and_failing_records,
+                "add-partitions": add_partitions,
+            }[step](client)
             return 0
         problems = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])), experiment)
     # The verdict quotes the last lines.

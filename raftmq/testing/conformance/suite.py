@@ -12,9 +12,9 @@ from raftmq.config.loader import parse_yaml
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.report import page
-from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
+from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, RunOutcome, Verdict
 from raftmq.testing.conformance import referee
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
@@ -51,17 +51,17 @@ def load(name: str, program: Sequence[str], directory: Path) -> Experiment:
     return Experiment.model_validate({"name": name, "settle": 2} | document)
 
 
-async def run(experiment: Experiment, settings: Settings, view: View) -> Verdict:
+async def run(experiment: Experiment, settings: Settings, view: ProgressView) -> Verdict:
     """Run an experiment of the suite, and write its verdict and report to the folder of `settings`."""
     verdict, history = await engine.run(experiment, settings, view)
-    if verdict.level is Level.PASS:
+    if verdict.level is RunOutcome.PASS:
         findings = check_failover(history)
         if findings.violations:
-            level = Level.FAIL
+            level = RunOutcome.FAIL
         elif findings.unclear:
-            level = Level.INVALID
+            level = RunOutcome.INVALID
         else:
-            level = Level.PASS
+            level = RunOutcome.PASS
         verdict = replace(verdict, level=level, reasons=(*findings.violations, *findings.unclear))
         (settings.folder / VERDICT_FILE).write_text(json.dumps(verdict.as_json(), indent=1) + "\n")
     page.write(settings.folder / REPORT_FILE, experiment, verdict, history, seed=settings.seed)

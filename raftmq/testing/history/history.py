@@ -30,7 +30,7 @@ class Outcome(IntEnum):
     FAIL = 2
 
 
-class Numbers:
+class NameInterner:
     """Assigns consecutive integers to names in order of first use, so that names can be stored in integer columns."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Numbers:
         return number
 
 
-def _column() -> array[int]:
+def _new_int_column() -> array[int]:
     return array("q")
 
 
@@ -56,15 +56,15 @@ def _column() -> array[int]:
 class Sends:
     """Sent records: one row per record, in the order of invocation. ``offset`` and ``epoch`` are -1 if unknown."""
 
-    op: array[int] = field(default_factory=_column)
-    client: array[int] = field(default_factory=_column)
-    partition: array[int] = field(default_factory=_column)
-    value: array[int] = field(default_factory=_column)
-    invoked: array[int] = field(default_factory=_column)
-    returned: array[int] = field(default_factory=_column)
-    outcome: array[int] = field(default_factory=_column)
-    offset: array[int] = field(default_factory=_column)
-    epoch: array[int] = field(default_factory=_column)
+    op: array[int] = field(default_factory=_new_int_column)
+    client: array[int] = field(default_factory=_new_int_column)
+    partition: array[int] = field(default_factory=_new_int_column)
+    value: array[int] = field(default_factory=_new_int_column)
+    invoked: array[int] = field(default_factory=_new_int_column)
+    returned: array[int] = field(default_factory=_new_int_column)
+    outcome: array[int] = field(default_factory=_new_int_column)
+    offset: array[int] = field(default_factory=_new_int_column)
+    epoch: array[int] = field(default_factory=_new_int_column)
 
     def add(self, *row: int) -> None:
         """Add a row for a record that was sent as a single-record batch. `row` has the values of all columns except
@@ -84,12 +84,12 @@ class Polls:
     A ``reader`` is one session of a client.
     """
 
-    reader: array[int] = field(default_factory=_column)
-    partition: array[int] = field(default_factory=_column)
-    time: array[int] = field(default_factory=_column)
-    offset: array[int] = field(default_factory=_column)
-    value: array[int] = field(default_factory=_column)
-    epoch: array[int] = field(default_factory=_column)
+    reader: array[int] = field(default_factory=_new_int_column)
+    partition: array[int] = field(default_factory=_new_int_column)
+    time: array[int] = field(default_factory=_new_int_column)
+    offset: array[int] = field(default_factory=_new_int_column)
+    value: array[int] = field(default_factory=_new_int_column)
+    epoch: array[int] = field(default_factory=_new_int_column)
 
     def add(self, *row: int) -> None:
         for column, number in zip(self.__slots__, row, strict=True):
@@ -106,9 +106,9 @@ class FinalLog:
 
     start: int = 0
     high_watermark: int = 0
-    offset: array[int] = field(default_factory=_column)
-    value: array[int] = field(default_factory=_column)
-    epoch: array[int] = field(default_factory=_column)
+    offset: array[int] = field(default_factory=_new_int_column)
+    value: array[int] = field(default_factory=_new_int_column)
+    epoch: array[int] = field(default_factory=_new_int_column)
 
     def at(self, offset: int) -> int | None:
         """Return the value of the record at an offset, or None if there is no such record."""
@@ -124,7 +124,7 @@ class FinalLog:
         return zip(self.offset, self.value, self.epoch, strict=True)
 
 
-class Attempt(NamedTuple):
+class ClientAttempt(NamedTuple):
     """One try of a client to get something done, such as a connection, a request or a transaction."""
 
     invoked: int
@@ -132,7 +132,7 @@ class Attempt(NamedTuple):
     has_succeeded: bool
 
 
-class Latest(NamedTuple):
+class OffsetBoundsResponse(NamedTuple):
     """The response to a request for a partition's start and end offsets."""
 
     invoked: int
@@ -156,7 +156,7 @@ class TopicOperation:
     error: str = ""
 
 
-class Observation(NamedTuple):
+class LeadershipObservation(NamedTuple):
     """The partitions that a node reported leading at one time, each with its term, high watermark and Raft group id."""
 
     time: int
@@ -183,7 +183,7 @@ class RateSample(NamedTuple):
     """The records that failed or have an unknown outcome."""
 
 
-class Capacity(NamedTuple):
+class CapacityMeasurement(NamedTuple):
     """The records per second that the nodes acknowledged to one producer that sent as many as it could."""
 
     time: int
@@ -199,10 +199,10 @@ class Throughput:
     """The planned and the real rate of one load process."""
 
     samples: list[RateSample] = field(default_factory=list)
-    capacities: list[Capacity] = field(default_factory=list)
+    capacities: list[CapacityMeasurement] = field(default_factory=list)
 
 
-class Below(NamedTuple):
+class ReadBelowLogStart(NamedTuple):
     """The response to a read below the log start offset."""
 
     partition: str
@@ -211,7 +211,7 @@ class Below(NamedTuple):
     told: str
 
 
-class Replica(NamedTuple):
+class ReplicaFingerprint(NamedTuple):
     node: int
     partition: str
     log_index: int
@@ -229,7 +229,7 @@ class TopicLayout(NamedTuple):
     """Whether an operation has changed the replication factor. `factor` is then that of the smallest partition."""
 
 
-class Metadata(NamedTuple):
+class ReportedMetadata(NamedTuple):
     """The cluster metadata (version, nodes and topics) that a node's process reported at one time."""
 
     time: int
@@ -249,7 +249,7 @@ class Metadata(NamedTuple):
     """The digest of all metadata of this version. It is empty if it is unknown."""
 
 
-class Resources(NamedTuple):
+class ResourceMeasurement(NamedTuple):
     """The resources that a node's process uses. Measured before the faults, and again at the end without load."""
 
     node: int
@@ -260,7 +260,7 @@ class Resources(NamedTuple):
     """The open files by kind, such as "socket" or ".seg"."""
 
 
-class Usage(NamedTuple):
+class NodeUsageSample(NamedTuple):
     """One of the periodic samples of a node's resource usage in a long run."""
 
     time: int
@@ -272,7 +272,7 @@ class Usage(NamedTuple):
     """The number of asyncio tasks, or None if the node did not report it."""
 
 
-class Disks(NamedTuple):
+class DiskUsageSample(NamedTuple):
     """One of the periodic samples of all nodes' disks together."""
 
     time: int
@@ -281,7 +281,7 @@ class Disks(NamedTuple):
     """The bytes that the nodes have written since the run began."""
 
 
-class Strain(NamedTuple):
+class MachineLoadSample(NamedTuple):
     """The load on the machine in the second before `time`, in microseconds.
 
     ``lag`` is the longest delay of the experiment's own timer. ``waited`` is the longest time that the main thread of
@@ -293,7 +293,7 @@ class Strain(NamedTuple):
     waited: int
 
 
-class Window(NamedTuple):
+class FaultWindow(NamedTuple):
     """The time span of a fault, in microseconds. ``healed`` is NEVER if the run was aborted during the fault."""
 
     name: str
@@ -307,7 +307,7 @@ NOTHING = -1
 """Stands for the committed offset of a partition without a committed offset."""
 
 
-class Ownership(NamedTuple):
+class PartitionOwnership(NamedTuple):
     """The coordinator assigned a partition to a member. From `time` on, the member may read the partition."""
 
     time: int
@@ -362,7 +362,7 @@ class Group:
     """The history of a consumer group. All lists are in the order of time."""
 
     name: str
-    owned: list[Ownership] = field(default_factory=list)
+    owned: list[PartitionOwnership] = field(default_factory=list)
     given: list[OffsetSpan] = field(default_factory=list)
     processed: list[OffsetSpan] = field(default_factory=list)
     commits: list[Commit] = field(default_factory=list)
@@ -377,13 +377,13 @@ class Group:
             {ownership.partition for ownership in self.owned} | {commit.partition for commit in self.commits} | read
         )
 
-    def owners_of(self, partition: str) -> list[Ownership]:
+    def assignments_of(self, partition: str) -> list[PartitionOwnership]:
         """Return the assignments of a partition to members, in time order.
 
         An assignment is left out if another member already had one with a newer epoch, because its member has then read
         no records from the partition.
         """
-        owners: list[Ownership] = []
+        owners: list[PartitionOwnership] = []
         for ownership in self.owned:
             if ownership.partition == partition and (not owners or ownership.epoch >= owners[-1].epoch):
                 owners.append(ownership)
@@ -499,12 +499,12 @@ class Queue:
     attempts_repeat: bool = False
     """Whether a delivery that its worker could not settle may go uncounted, as in Kafka's share groups."""
 
-    def may_be_late(self, settlement: Settlement) -> bool:
+    def may_accept_late_ack(self, settlement: Settlement) -> bool:
         """Return whether this is an acknowledgement that the queue may accept even after its lease expired."""
         return self.late_acks and settlement.kind == "ack" and not settlement.results
 
     @cached_property
-    def by_message(self) -> dict[Message, list[Delivery]]:
+    def deliveries_by_message(self) -> dict[Message, list[Delivery]]:
         """The deliveries of each message, in the order in which its leases were granted."""
         deliveries: dict[Message, list[Delivery]] = {}
         for given in self.deliveries:
@@ -514,7 +514,7 @@ class Queue:
         return dict(sorted(deliveries.items()))
 
     @cached_property
-    def by_token(self) -> dict[tuple[str, int, int], list[Settlement]]:
+    def settlements_by_token(self) -> dict[tuple[str, int, int], list[Settlement]]:
         """The workers' acknowledgements, rejections and lease extensions by delivery token, in the order of sending."""
         settlements: dict[tuple[str, int, int], list[Settlement]] = {}
         for settlement in self.settlements:
@@ -522,7 +522,7 @@ class Queue:
         return settlements
 
     def settlements_of(self, delivery: Delivery) -> list[Settlement]:
-        return self.by_token.get((delivery.partition, delivery.offset, delivery.lease), [])
+        return self.settlements_by_token.get((delivery.partition, delivery.offset, delivery.lease), [])
 
     def messages_with_outcome(self, kind: str, *outcomes: Outcome) -> set[Message]:
         """Return the messages for which a request of this `kind`, such as "ack", ended with one of the `outcomes`."""
@@ -559,20 +559,20 @@ SOURCE, RESTORED, STANDBY = "source", "restored", "standby"
 
 
 @dataclass
-class Bulk:
+class BulkTopicHistory:
     """The history of the topic that fills the disks."""
 
     retained: int = 0
     """The number of records per partition that fit its retention limit."""
     acknowledged: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
     """The offset and the value of each acknowledged record, by partition."""
-    times: array[int] = field(default_factory=_column)
+    times: array[int] = field(default_factory=_new_int_column)
     """The times of all acknowledgements."""
     steady_at: int | None = None
     """The time from which the amount of data on the disks and in the bucket is steady."""
 
 
-class Contents(NamedTuple):
+class ClusterContents(NamedTuple):
     """What an idle cluster held: the records by partition, and other state by its description."""
 
     logs: Mapping[str, FinalLog]
@@ -582,7 +582,7 @@ class Contents(NamedTuple):
 # -- the user's own application ---------------------------------------------------------------------------------------
 
 
-class Progress(NamedTuple):
+class ProgressSample(NamedTuple):
     """The broker's counts of a queue or a consumer group at one time. The latter has only ``done`` and ``backlog``."""
 
     time: int
@@ -603,7 +603,7 @@ class Progress(NamedTuple):
         return self.done - self.dead_letters - self.discarded
 
 
-class MessageLife(NamedTuple):
+class MessageTimeline(NamedTuple):
     """What happened to one of the application's messages, as times with descriptions."""
 
     title: str
@@ -633,9 +633,9 @@ class ProcessEvent(NamedTuple):
 
 @dataclass
 class History:
-    partitions: Numbers = field(default_factory=Numbers)
-    clients: Numbers = field(default_factory=Numbers)
-    readers: Numbers = field(default_factory=Numbers)
+    partitions: NameInterner = field(default_factory=NameInterner)
+    clients: NameInterner = field(default_factory=NameInterner)
+    readers: NameInterner = field(default_factory=NameInterner)
     at_least_once: set[int] = field(default_factory=set)
     """The clients whose protocol allows a record to be stored twice, as a standard SQS queue does."""
     idempotent: set[int] = field(default_factory=set)
@@ -644,7 +644,7 @@ class History:
     """For clients that share a producer id with others: the name of the producer, and the client's producer epoch."""
     writers: dict[int, str] = field(default_factory=dict)
     """For clients that should get all their records acknowledged: their name, which stays the same across restarts."""
-    attempts: dict[str, list[Attempt]] = field(default_factory=dict)
+    attempts: dict[str, list[ClientAttempt]] = field(default_factory=dict)
     """The consecutive attempts of each client whose sends and polls do not show all of its waits."""
     sends: Sends = field(default_factory=Sends)
     due: dict[int, int] = field(default_factory=dict)
@@ -656,29 +656,29 @@ class History:
     """Partitions of dead-letter topics: their records are copies of other records, with the same values."""
     texts: dict[int, str] = field(default_factory=dict)
     """Texts that replace values in the reports of violations, where the number alone would not help."""
-    latest: list[Latest] = field(default_factory=list)
+    latest: list[OffsetBoundsResponse] = field(default_factory=list)
     topics: list[TopicOperation] = field(default_factory=list)
-    observations: list[Observation] = field(default_factory=list)
+    observations: list[LeadershipObservation] = field(default_factory=list)
     terms: list[Term] = field(default_factory=list)
     throughput: dict[str, dict[int, Throughput]] = field(default_factory=dict)
     """The rates of each workload, by its name and the number of its process."""
     unconsumed: set[int] = field(default_factory=set)
     """Partitions that only the final read consumes. No consumer or queue is expected to receive their records."""
-    windows: list[Window] = field(default_factory=list)
+    windows: list[FaultWindow] = field(default_factory=list)
     final: dict[int, FinalLog] = field(default_factory=dict)
-    replicas: list[Replica] = field(default_factory=list)
-    below: list[Below] = field(default_factory=list)
-    metadata: list[Metadata] = field(default_factory=list)
-    resources: list[Resources] = field(default_factory=list)
-    usage: dict[tuple[int, int], list[Usage]] = field(default_factory=dict)
+    replicas: list[ReplicaFingerprint] = field(default_factory=list)
+    below: list[ReadBelowLogStart] = field(default_factory=list)
+    metadata: list[ReportedMetadata] = field(default_factory=list)
+    resources: list[ResourceMeasurement] = field(default_factory=list)
+    usage: dict[tuple[int, int], list[NodeUsageSample]] = field(default_factory=dict)
     """The samples of each node's processes, by node and process id."""
-    disks: list[Disks] = field(default_factory=list)
-    bulk: Bulk = field(default_factory=Bulk)
-    contents: dict[str, Contents] = field(default_factory=dict)
+    disks: list[DiskUsageSample] = field(default_factory=list)
+    bulk: BulkTopicHistory = field(default_factory=BulkTopicHistory)
+    contents: dict[str, ClusterContents] = field(default_factory=dict)
     """The final contents of `SOURCE`, `RESTORED` and `STANDBY`."""
     storage: dict[str, Any] = field(default_factory=dict)
     """The figures that show how much the fill, tiered storage and the backup did."""
-    strain: list[Strain] = field(default_factory=list)
+    strain: list[MachineLoadSample] = field(default_factory=list)
     queues: dict[str, Queue] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)
     transactions: list[Transaction] = field(default_factory=list)
@@ -686,7 +686,7 @@ class History:
     """The offsets that had lost every copy, and that an operator has given up, by partition. Readers skip them."""
     sparse: set[int] = field(default_factory=set)
     """Partitions in which some offsets have no readable record, because of transaction markers and aborted records."""
-    progress: dict[str, list[Progress]] = field(default_factory=dict)
+    progress: dict[str, list[ProgressSample]] = field(default_factory=dict)
     """The counts of the application's queues and groups, by names such as "queue orders/billing" and "group audit"."""
     consumers: dict[str, frozenset[str]] = field(default_factory=dict)
     """The application's processes that consume each of those queues and groups, where that is known."""
@@ -694,7 +694,7 @@ class History:
     """Whether the final counts showed that the application had no backlog. None if there is no application."""
     output: list[OutputLine] = field(default_factory=list)
     process_events: list[ProcessEvent] = field(default_factory=list)
-    life: MessageLife | None = None
+    life: MessageTimeline | None = None
     amiss: list[str] = field(default_factory=list)
     """Errors outside client operations, such as a node that exited unexpectedly or a log that cannot be read."""
     late: list[str] = field(default_factory=list)
@@ -707,9 +707,9 @@ class History:
     """The time of the last line."""
 
     @cached_property
-    def row_of(self) -> dict[int, array[int]]:
-        """Indexes from values to rows in ``sends`` (-1: never sent), one for each multiple of `FAR`. Use `sent_row` to
-        look up a value.
+    def send_rows_by_value(self) -> dict[int, array[int]]:
+        """Indexes from values to rows in ``sends`` (-1: never sent), one for each multiple of `FAR`. Use
+        `find_send_row` to look up a value.
         """
         indexes: dict[int, array[int]] = {}
         for row, value in enumerate(self.sends.value):
@@ -734,16 +734,16 @@ class History:
 
     def may_be_duplicated(self, value: int) -> bool:
         """Return whether a value came from a client that is promised only at-least-once delivery."""
-        row = self.sent_row(value)
+        row = self.find_send_row(value)
         return row >= 0 and self.sends.client[row] in self.at_least_once
 
-    def sent_row(self, value: int) -> int:
+    def find_send_row(self, value: int) -> int:
         """Return the row in ``sends`` with this value, or -1 if the value was not sent."""
-        index = self.row_of.get(value // FAR, ())
+        index = self.send_rows_by_value.get(value // FAR, ())
         number = value % FAR
         return index[number] if number < len(index) else -1
 
-    def stalled_s(self, begin: int, end: int) -> float:
+    def cpu_stall_seconds(self, begin: int, end: int) -> float:
         """Return how many seconds the nodes or the experiment waited for a CPU between `begin` and `end`."""
         return (
             sum(max(second.lag, second.waited) for second in self.strain if begin <= second.time <= end + 1_000_000)
@@ -757,16 +757,16 @@ class History:
         row = self.clients.number_for(client), self.partitions.number_for(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)
 
-    def final_of(self, partition: str) -> FinalLog:
+    def final_log_of(self, partition: str) -> FinalLog:
         """Return the final log of a partition, which is created on first use."""
         number = self.partitions.number_for(partition)
         if (log := self.final.get(number)) is None:
             log = self.final[number] = FinalLog()
         return log
 
-    def add_stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
+    def append_to_final_log(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
         """Add the next record to the final log of a partition."""
-        log = self.final_of(partition)
+        log = self.final_log_of(partition)
         log.offset.append(offset)
         log.value.append(value)
         log.epoch.append(epoch)

@@ -8,7 +8,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "send", "type": "fail" | "info", "op": 7, "error": "NO_LEADER"}
     {"f": "poll", "client": ..., "session": 1, "partition": ..., "offset": 40, "epoch": 3, "values": [12, 13]}
     {"f": "read", "client": ..., "session": 1, "partition": ..., "offset": 40}            where a session begins to read
-    {"f": "attempt", "client": ..., "invoked": 1200, "ok": true}           an attempt has ended: see ``history.Attempt``
+    {"f": "attempt", "client": ..., "invoked": 1200, "ok": true}           see ``history.ClientAttempt``
     {"f": "latest", "type": "invoke" | "ok" | "fail", "op": 8, "bounds": {"records/0": [start, high_watermark]}}
     {"f": "topic", "type": ..., "op": 9, "action": "create" | "delete" | "list", "topic": ..., "topics": {name: id}}
     {"f": "observe", "node": 1, "leads": {"records/0": [term, high_watermark, group]}}
@@ -27,7 +27,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "usage", "node": 1, "pid": 77, "threads": 30, "files": 70, "memory": 90000000, "disk": 5000000}    periodic
         Both may have "kinds": {"socket": 40, ".seg": 3, ...}, the files by kind, and ``usage`` may have "tasks".
     {"f": "disks", "used": 20000000, "written": 90000000}      periodic totals of all nodes
-    {"f": "machine", "lag": 200, "waited": {"1": 1500}}        microseconds in the last second: see ``Strain``
+    {"f": "machine", "lag": 200, "waited": {"1": 1500}}   microseconds in the last second: see ``MachineLoadSample``
     {"f": "amiss", "message": ..., "late": false}              an error that no operation shows
     {"f": "broken", "message": ...}                            the run was aborted
 
@@ -77,12 +77,12 @@ Retention, backups and mirrors::
 
 The user's own application::
 
-    {"f": "progress", "source": "queue orders/billing", "done": 40, "backlog": 2, ...}      see ``history.Progress``
+    {"f": "progress", "source": "queue orders/billing", "done": 40, "backlog": 2, ...}   see ``history.ProgressSample``
     {"f": "output", "process": "worker.1", "text": "billed order 7"}
     {"f": "process", "process": "worker.1", "event": "crashed", "status": 1, "output": [...]}
     {"f": "consumers", "source": "queue orders/billing", "processes": ["worker.1"]}
     {"f": "drained", "complete": true}                         the end of the wait for the backlog
-    {"f": "life", "title": "...", "steps": [[1200, "delivered"], ...]}                   see ``history.MessageLife``
+    {"f": "life", "title": "...", "steps": [[1200, "delivered"], ...]}                   see ``history.MessageTimeline``
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
@@ -104,41 +104,41 @@ from typing import Any, Self, TextIO
 
 from raftmq.testing.history.history import (
     NEVER,
-    Attempt,
-    Below,
-    Capacity,
+    CapacityMeasurement,
+    ClientAttempt,
+    ClusterContents,
     Commit,
-    Contents,
     Delivery,
-    Disks,
+    DiskUsageSample,
+    FaultWindow,
     FinalLog,
     Group,
     History,
-    Latest,
+    LeadershipObservation,
     LeftoverMessage,
-    MessageLife,
-    Metadata,
-    Observation,
+    MachineLoadSample,
+    MessageTimeline,
+    NodeUsageSample,
+    OffsetBoundsResponse,
     OffsetSpan,
     Outcome,
     OutputLine,
-    Ownership,
+    PartitionOwnership,
     ProcessEvent,
-    Progress,
+    ProgressSample,
     Queue,
     RateSample,
     Read,
-    Replica,
-    Resources,
+    ReadBelowLogStart,
+    ReplicaFingerprint,
+    ReportedMetadata,
+    ResourceMeasurement,
     Settlement,
-    Strain,
     Term,
     Throughput,
     TopicLayout,
     TopicOperation,
     Transaction,
-    Usage,
-    Window,
 )
 
 
@@ -195,7 +195,7 @@ class Recorder:
         self._next_value += 1
         return self._next_value
 
-    def invoke(self, f: str, **fields: object) -> int:
+    def record_invocation(self, f: str, **fields: object) -> int:
         """Record the start of an operation, and return its number."""
         self._next_op += 1
         if isinstance(values := fields.get("values"), list) and len(values) > 1:
@@ -231,7 +231,7 @@ def load(path: Path) -> History:
     Raises OSError, and ValueError, which names the line.
     """
     reader = Reader()
-    parts = [_events(part) for part in (path, *sorted(path.parent.glob(worker_history_path(path, "*").name)))]
+    parts = [_read_events(part) for part in (path, *sorted(path.parent.glob(worker_history_path(path, "*").name)))]
     for where, number, event in heapq.merge(*parts, key=lambda event: event[2]["t"]) if parts[1:] else parts[0]:
         try:
             reader.read_event(event)
@@ -240,7 +240,7 @@ def load(path: Path) -> History:
     return reader.finish()
 
 
-def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
+def _read_events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
     """Yield every event of a file in the order of time, with the file and the line number."""
     with path.open(encoding="utf-8") as file:
         for number, line in enumerate(file, 1):
@@ -256,7 +256,7 @@ def _invalid_event_error(path: Path, number: int, error: Exception) -> ValueErro
     return ValueError(f"{path}, line {number} is not a valid event: {error!r}")
 
 
-def from_events(lines: Sequence[Mapping[str, Any]]) -> History:
+def history_from_events(lines: Sequence[Mapping[str, Any]]) -> History:
     """Make a history from events, as `load` does from a file. Tests of the properties use this."""
     reader = Reader()
     for line in lines:
@@ -269,60 +269,60 @@ class Reader:
 
     def __init__(self) -> None:
         self.history = History()
-        self._rows: dict[int, range] = {}
+        self._pending_send_rows: dict[int, range] = {}
         """The rows of each send operation that has not returned yet."""
-        self._latest: dict[int, int] = {}
-        self._topics: dict[int, TopicOperation] = {}
-        self._faults: dict[int, int] = {}
+        self._bounds_request_times: dict[int, int] = {}
+        self._pending_topic_operations: dict[int, TopicOperation] = {}
+        self._window_index_by_fault: dict[int, int] = {}
         queues = _QueueReader(self.history.queues)
         groups = _GroupReader(self.history.groups)
         self._queues = queues
         self._take = {
             "client": self._read_client,
             "attempt": self._add_attempt,
-            "send": self._send,
-            "poll": self._poll,
+            "send": self._read_send,
+            "poll": self._read_poll,
             "latest": self._read_latest_bounds,
             "topic": self._read_topic,
-            "observe": self._observe,
+            "observe": self._read_leadership_observation,
             "term": self._read_term,
             "rate": self._read_rate,
             "capacity": self._read_capacity,
             "unconsumed": self._read_unconsumed,
             "fault": self._read_fault,
-            "final": self._read_final,
-            "end": self._end,
+            "final": self._read_final_records,
+            "end": self._read_final_log_bounds,
             "replica": self._read_replica,
             "amiss": self._read_problem,
             "metadata": self._read_metadata,
             "resources": self._read_resources,
             "usage": self._read_usage,
             "disks": self._read_disks,
-            "bulk-limit": self._bulk_limit,
-            "bulk": self._read_bulk,
-            "steady": self._read_steady,
+            "bulk-limit": self._read_bulk_limit,
+            "bulk": self._read_bulk_ack,
+            "steady": self._read_steady_state_time,
             "storage": self._read_storage,
-            "contents": self._read_contents,
-            "machine": self._read_machine,
-            "below": self._read_below,
+            "contents": self._read_cluster_contents,
+            "machine": self._read_machine_load,
+            "below": self._read_below_log_start,
             "broken": self._read_broken,
-            "read": self._read_from,
+            "read": self._read_consumer_position,
             "transaction": self._read_transaction,
             "progress": self._read_progress,
             "output": self._read_output,
             "process": self._read_process,
             "consumers": self._read_consumers,
             "drained": self._read_drained,
-            "life": self._read_life,
+            "life": self._read_message_timeline,
             "queue": queues.queue,
             "deliver": queues.deliver,
             "verdict": queues.read_settlement,
-            "queue-left": queues.read_left,
+            "queue-left": queues.read_leftover_message,
             "queue-counts": queues.read_counts,
             "owns": groups.read_ownership,
-            "given": groups.read_given,
+            "given": groups.read_delivered_span,
             "commit": groups.commit,
-            "committed": groups.read_committed,
+            "committed": groups.read_offset_fetch,
         }
 
     def read_event(self, event: Mapping[str, Any]) -> None:
@@ -350,9 +350,11 @@ class Reader:
             self.history.writers[client] = event["writer"]
 
     def _add_attempt(self, event: Mapping[str, Any]) -> None:
-        self.history.attempts.setdefault(event["client"], []).append(Attempt(event["invoked"], event["t"], event["ok"]))
+        self.history.attempts.setdefault(event["client"], []).append(
+            ClientAttempt(event["invoked"], event["t"], event["ok"])
+        )
 
-    def _send(self, event: Mapping[str, Any]) -> None:
+    def _read_send(self, event: Mapping[str, Any]) -> None:
         sends = self.history.sends
         if event["type"] == "invoke":
             values = event["values"]
@@ -372,19 +374,19 @@ class Reader:
             sends.value.extend(values)
             if "due" in event:
                 self.history.due.update(dict.fromkeys(values, event["due"]))
-            self._rows[event["op"]] = range(first, first + count)
+            self._pending_send_rows[event["op"]] = range(first, first + count)
             self.history.events += count - 1
             return
         outcome = Outcome[event["type"].upper()]
         offset = event.get("offset", -1)
-        for position, row in enumerate(self._rows.pop(event["op"])):
+        for position, row in enumerate(self._pending_send_rows.pop(event["op"])):
             sends.returned[row] = event["t"]
             sends.outcome[row] = outcome
             sends.epoch[row] = event.get("epoch", -1)
             if offset is not None and offset >= 0:
                 sends.offset[row] = offset + position
 
-    def _poll(self, event: Mapping[str, Any]) -> None:
+    def _read_poll(self, event: Mapping[str, Any]) -> None:
         polls = self.history.polls
         values = event["values"]
         count = len(values)
@@ -397,57 +399,57 @@ class Reader:
         polls.epoch.extend([event["epoch"]] * count)
         self.history.events += count - 1
 
-    def _read_from(self, event: Mapping[str, Any]) -> None:
+    def _read_consumer_position(self, event: Mapping[str, Any]) -> None:
         reader = self.history.readers.number_for(f"{event['client']} session {event['session']}")
         self.history.positions[reader, self.history.partitions.number_for(event["partition"])] = event["offset"]
 
-    def _read_final(self, event: Mapping[str, Any]) -> None:
-        log = self.history.final_of(event["partition"])
+    def _read_final_records(self, event: Mapping[str, Any]) -> None:
+        log = self.history.final_log_of(event["partition"])
         values = event["values"]
         log.offset.extend(range(event["offset"], event["offset"] + len(values)))
         log.value.extend(values)
         log.epoch.extend([event["epoch"]] * len(values))
         self.history.events += len(values) - 1
 
-    def _end(self, event: Mapping[str, Any]) -> None:
-        log = self.history.final_of(event["partition"])
+    def _read_final_log_bounds(self, event: Mapping[str, Any]) -> None:
+        log = self.history.final_log_of(event["partition"])
         log.start, log.high_watermark = event["start"], event["high_watermark"]
 
     def _read_latest_bounds(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
-            self._latest[event["op"]] = event["t"]
+            self._bounds_request_times[event["op"]] = event["t"]
             return
-        invoked = self._latest.pop(event["op"])
+        invoked = self._bounds_request_times.pop(event["op"])
         for name, (start, high_watermark) in event.get("bounds", {}).items():
             partition = self.history.partitions.number_for(name)
-            self.history.latest.append(Latest(invoked, event["t"], partition, start, high_watermark))
+            self.history.latest.append(OffsetBoundsResponse(invoked, event["t"], partition, start, high_watermark))
 
     def _read_topic(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
             operation = TopicOperation(event["action"], event.get("topic", ""), event["t"])
-            self._topics[event["op"]] = operation
+            self._pending_topic_operations[event["op"]] = operation
             self.history.topics.append(operation)
             return
-        operation = self._topics.pop(event["op"])
+        operation = self._pending_topic_operations.pop(event["op"])
         operation.returned, operation.outcome = event["t"], Outcome[event["type"].upper()]
         operation.topics, operation.error = event.get("topics", {}), event.get("error", "")
 
-    def _observe(self, event: Mapping[str, Any]) -> None:
-        self.history.observations.append(Observation(event["t"], event["node"], event["leads"]))
+    def _read_leadership_observation(self, event: Mapping[str, Any]) -> None:
+        self.history.observations.append(LeadershipObservation(event["t"], event["node"], event["leads"]))
 
     def _read_term(self, event: Mapping[str, Any]) -> None:
         self.history.terms.append(Term(event["t"], event["group"], event["term"]))
 
-    def _throughput(self, event: Mapping[str, Any]) -> Throughput:
+    def _throughput_for_process(self, event: Mapping[str, Any]) -> Throughput:
         return self.history.throughput.setdefault(event["workload"], {}).setdefault(event["process"], Throughput())
 
     def _read_rate(self, event: Mapping[str, Any]) -> None:
         sample = RateSample(event["t"], event["planned"], event["acknowledged"], event["unsuccessful"])
-        self._throughput(event).samples.append(sample)
+        self._throughput_for_process(event).samples.append(sample)
 
     def _read_capacity(self, event: Mapping[str, Any]) -> None:
-        capacity = Capacity(event["t"], event["rate"], event["multiple"], event["cpu_share"])
-        self._throughput(event).capacities.append(capacity)
+        capacity = CapacityMeasurement(event["t"], event["rate"], event["multiple"], event["cpu_share"])
+        self._throughput_for_process(event).capacities.append(capacity)
 
     def _read_unconsumed(self, event: Mapping[str, Any]) -> None:
         self.history.unconsumed.update(map(self.history.partitions.number_for, event["partitions"]))
@@ -455,10 +457,10 @@ class Reader:
     def _read_fault(self, event: Mapping[str, Any]) -> None:
         windows = self.history.windows
         if event["type"] == "inject":
-            self._faults[event["fault"]] = len(windows)
-            windows.append(Window(event["name"], event["t"], NEVER))
+            self._window_index_by_fault[event["fault"]] = len(windows)
+            windows.append(FaultWindow(event["name"], event["t"], NEVER))
         else:
-            index = self._faults.pop(event["fault"])
+            index = self._window_index_by_fault.pop(event["fault"])
             # The name at the end of a fault also contains the affected nodes.
             windows[index] = windows[index]._replace(healed=event["t"], name=event.get("name", windows[index].name))
 
@@ -472,8 +474,8 @@ class Reader:
         self.history.sparse.update(map(self.history.partitions.number_for, event["partitions"]))
 
     def _read_progress(self, event: Mapping[str, Any]) -> None:
-        counts = [event.get(name, 0) for name in Progress._fields[1:]]
-        self.history.progress.setdefault(event["source"], []).append(Progress(event["t"], *counts))
+        counts = [event.get(name, 0) for name in ProgressSample._fields[1:]]
+        self.history.progress.setdefault(event["source"], []).append(ProgressSample(event["t"], *counts))
 
     def _read_output(self, event: Mapping[str, Any]) -> None:
         self.history.output.append(OutputLine(event["t"], event["process"], event["text"]))
@@ -482,8 +484,8 @@ class Reader:
         result = event.get("status", 0), event.get("output", ())
         self.history.process_events.append(ProcessEvent(event["t"], event["process"], event["event"], *result))
 
-    def _read_life(self, event: Mapping[str, Any]) -> None:
-        self.history.life = MessageLife(event["title"], [(time, text) for time, text in event["steps"]])
+    def _read_message_timeline(self, event: Mapping[str, Any]) -> None:
+        self.history.life = MessageTimeline(event["title"], [(time, text) for time, text in event["steps"]])
 
     def _read_consumers(self, event: Mapping[str, Any]) -> None:
         self.history.consumers[event["source"]] = frozenset(event["processes"])
@@ -500,33 +502,37 @@ class Reader:
             for name, (identity, factor, partitions) in event["topics"].items()
         }
         fields = event["t"], event["node"], event["pid"], event["boot"], event["version"], tuple(event["nodes"])
-        self.history.metadata.append(Metadata(*fields, topics, event["last"]))
+        self.history.metadata.append(ReportedMetadata(*fields, topics, event["last"]))
 
     def _read_resources(self, event: Mapping[str, Any]) -> None:
-        sample = Resources(event["node"], event["threads"], event["files"], event["memory"], event.get("kinds"))
+        sample = ResourceMeasurement(
+            event["node"], event["threads"], event["files"], event["memory"], event.get("kinds")
+        )
         self.history.resources.append(sample)
 
     def _read_usage(self, event: Mapping[str, Any]) -> None:
-        sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"], event.get("tasks"))
+        sample = NodeUsageSample(
+            event["t"], event["threads"], event["files"], event["memory"], event["disk"], event.get("tasks")
+        )
         self.history.usage.setdefault((event["node"], event["pid"]), []).append(sample)
 
     def _read_disks(self, event: Mapping[str, Any]) -> None:
-        self.history.disks.append(Disks(event["t"], event["used"], event["written"]))
+        self.history.disks.append(DiskUsageSample(event["t"], event["used"], event["written"]))
 
-    def _bulk_limit(self, event: Mapping[str, Any]) -> None:
+    def _read_bulk_limit(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.retained = event["records"]
 
-    def _read_bulk(self, event: Mapping[str, Any]) -> None:
+    def _read_bulk_ack(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.acknowledged.setdefault(event["partition"], []).append((event["offset"], event["value"]))
         self.history.bulk.times.append(event["t"])
 
-    def _read_steady(self, event: Mapping[str, Any]) -> None:
+    def _read_steady_state_time(self, event: Mapping[str, Any]) -> None:
         self.history.bulk.steady_at = event["t"]
 
     def _read_storage(self, event: Mapping[str, Any]) -> None:
         self.history.storage |= {name: value for name, value in event.items() if name not in ("t", "f")}
 
-    def _read_contents(self, event: Mapping[str, Any]) -> None:
+    def _read_cluster_contents(self, event: Mapping[str, Any]) -> None:
         logs = {}
         for name, read in event["logs"].items():
             log = logs[name] = FinalLog(read["start"], read["end"])
@@ -535,19 +541,23 @@ class Reader:
                 log.offset.extend(range(offset, offset + len(values)))
                 log.value.extend(values)
                 log.epoch.extend([0] * len(values))
-        self.history.contents[event["cluster"]] = Contents(logs, event["state"])
+        self.history.contents[event["cluster"]] = ClusterContents(logs, event["state"])
 
-    def _read_machine(self, event: Mapping[str, Any]) -> None:
-        self.history.strain.append(Strain(event["t"], event["lag"], max(event["waited"].values(), default=0)))
+    def _read_machine_load(self, event: Mapping[str, Any]) -> None:
+        self.history.strain.append(
+            MachineLoadSample(event["t"], event["lag"], max(event["waited"].values(), default=0))
+        )
 
-    def _read_below(self, event: Mapping[str, Any]) -> None:
-        self.history.below.append(Below(event["partition"], event["offset"], event["start"], event["told"]))
+    def _read_below_log_start(self, event: Mapping[str, Any]) -> None:
+        self.history.below.append(ReadBelowLogStart(event["partition"], event["offset"], event["start"], event["told"]))
 
     def _read_replica(self, event: Mapping[str, Any]) -> None:
         given = event.get("given")
         fingerprints = None if given is None else {int(first): digest for first, digest in given.items()}
         self.history.replicas.append(
-            Replica(event["node"], event["partition"], event["index"], event["chain"], event["end"], fingerprints)
+            ReplicaFingerprint(
+                event["node"], event["partition"], event["index"], event["chain"], event["end"], fingerprints
+            )
         )
 
 
@@ -556,8 +566,8 @@ class _QueueReader:
 
     def __init__(self, queues: dict[str, Queue]) -> None:
         self._queues = queues
-        self._settlements: dict[int, Settlement] = {}
-        self._by_value: list[Queue] = []
+        self._pending_settlements: dict[int, Settlement] = {}
+        self._queues_without_offsets: list[Queue] = []
 
     def queue(self, event: Mapping[str, Any]) -> None:
         queue = self._queues[event["queue"]] = Queue(
@@ -570,7 +580,7 @@ class _QueueReader:
             attempts_repeat=event.get("attempts_repeat", False),
         )
         if event.get("by_value"):
-            self._by_value.append(queue)
+            self._queues_without_offsets.append(queue)
 
     def resolve_offsets(self, history: History) -> None:
         """Look up the offsets of messages that workers identified only by value, in the log read at the end of the run.
@@ -580,11 +590,11 @@ class _QueueReader:
         """
         offsets: dict[int, int] = {}
         copies: dict[int, list[int]] = {}
-        for log in history.final.values() if self._by_value else ():
+        for log in history.final.values() if self._queues_without_offsets else ():
             for offset, value, _ in log.rows():
                 if offsets.setdefault(value, offset) != offset and history.may_be_duplicated(value):
                     copies.setdefault(value, [offsets[value]]).append(offset)
-        for queue in self._by_value:
+        for queue in self._queues_without_offsets:
             queue.deliveries = [
                 delivery._replace(offset=offsets.get(delivery.offset, -2 - delivery.offset))
                 for delivery in queue.deliveries
@@ -627,16 +637,16 @@ class _QueueReader:
                 results=tuple(event.get("results", ())),
                 alone_us=event.get("alone"),
             )
-            self._settlements[event["op"]] = settlement
+            self._pending_settlements[event["op"]] = settlement
             self._queues[event["queue"]].settlements.append(settlement)
             return
-        settlement = self._settlements.pop(event["op"])
+        settlement = self._pending_settlements.pop(event["op"])
         settlement.returned, settlement.outcome = event["t"], Outcome[event["type"].upper()]
         settlement.at_end = event.get("at_end", False)
         if left := event.get("left", 0):  # with 0, the answer may be old: the worker may have been paused
             settlement.until = event["t"] + left
 
-    def read_left(self, event: Mapping[str, Any]) -> None:
+    def read_leftover_message(self, event: Mapping[str, Any]) -> None:
         left = LeftoverMessage(
             event["partition"],
             event["offset"],
@@ -658,19 +668,19 @@ class _GroupReader:
 
     def __init__(self, groups: dict[str, Group]) -> None:
         self._groups = groups
-        self._commits: dict[int, dict[str, Commit]] = {}
-        self._reads: dict[int, int] = {}
+        self._pending_commits: dict[int, dict[str, Commit]] = {}
+        self._offset_fetch_times: dict[int, int] = {}
 
-    def _group(self, event: Mapping[str, Any]) -> Group:
+    def _get_or_create_group(self, event: Mapping[str, Any]) -> Group:
         name = event["group"]
         return self._groups.setdefault(name, Group(name))
 
     def read_ownership(self, event: Mapping[str, Any]) -> None:
-        owned = self._group(event).owned
-        owned += [Ownership(event["t"], event["member"], event["epoch"], name) for name in event["partitions"]]
+        owned = self._get_or_create_group(event).owned
+        owned += [PartitionOwnership(event["t"], event["member"], event["epoch"], name) for name in event["partitions"]]
 
-    def read_given(self, event: Mapping[str, Any]) -> None:
-        group = self._group(event)
+    def read_delivered_span(self, event: Mapping[str, Any]) -> None:
+        group = self._get_or_create_group(event)
         records = event["offset"], event["next"], event.get("timely", True)
         group.given.append(OffsetSpan(event["t"], event["member"], event["partition"], *records))
         group.processed.append(group.given[-1])
@@ -688,18 +698,18 @@ class _GroupReader:
                 )
                 for name, offset in event["offsets"].items()
             }
-            self._commits[event["op"]] = made
-            self._group(event).commits += made.values()
+            self._pending_commits[event["op"]] = made
+            self._get_or_create_group(event).commits += made.values()
             return
         refused = event.get("refused", {})
-        for name, commit in self._commits.pop(event["op"]).items():
+        for name, commit in self._pending_commits.pop(event["op"]).items():
             commit.returned = event["t"]
             commit.outcome = Outcome.FAIL if name in refused else Outcome[event["type"].upper()]
 
-    def read_committed(self, event: Mapping[str, Any]) -> None:
+    def read_offset_fetch(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
-            self._reads[event["op"]] = event["t"]
+            self._offset_fetch_times[event["op"]] = event["t"]
             return
-        invoked = self._reads.pop(event["op"])
+        invoked = self._offset_fetch_times.pop(event["op"])
         if event["type"] == "ok":
-            self._group(event).reads.append(Read(invoked, event["t"], event["offsets"]))
+            self._get_or_create_group(event).reads.append(Read(invoked, event["t"], event["offsets"]))

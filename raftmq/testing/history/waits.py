@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from raftmq.testing.history.history import NEVER, Attempt, Group, History, Outcome, Progress, Queue
+from raftmq.testing.history.history import NEVER, ClientAttempt, Group, History, Outcome, ProgressSample, Queue
 
 SHORTEST_US = 100_000
 """Shorter waits count as latency."""
@@ -31,7 +31,7 @@ class Wait(NamedTuple):
         return (self.end - self.begin) / 1e6
 
 
-def find_longest(waits: Iterable[Wait], periods: Sequence[Period]) -> list[Wait]:
+def find_longest_per_client(waits: Iterable[Wait], periods: Sequence[Period]) -> list[Wait]:
     """Return the longest wait of each client, the longest first. Only the part within one of `periods` counts."""
     parts = (
         wait._replace(begin=max(wait.begin, begin), end=min(wait.end, end))
@@ -54,7 +54,7 @@ def find_client_waits(history: History) -> Iterator[Wait]:
     sources = (
         _find_writer_waits(history),
         _find_reader_waits(history),
-        *(_join_attempts(client, "for a response", attempts) for client, attempts in history.attempts.items()),
+        *(_waits_from_attempts(client, "for a response", attempts) for client, attempts in history.attempts.items()),
         *(_find_group_waits(history, group) for group in history.groups.values()),
         *(_find_queue_waits(history, queue) for queue in history.queues.values()),
         *map(_find_worker_waits, history.queues.values()),
@@ -66,14 +66,14 @@ def list_clients(history: History) -> set[str]:
     """Return the names of all clients whose waits the history shows."""
     return {
         *history.writers.values(),
-        *_name_readers(history),
+        *_reader_client_names(history),
         *history.attempts,
         *history.groups,
         *(delivery.client for queue in history.queues.values() for delivery in queue.deliveries),
     }
 
 
-def find_standstills(source: str, samples: Sequence[Progress], *, certain: bool = False) -> Iterator[Wait]:
+def find_standstills(source: str, samples: Sequence[ProgressSample], *, certain: bool = False) -> Iterator[Wait]:
     """Yield the periods in which an application processed no message of a queue or consumer group.
 
     An empty backlog is no excuse until the work has ended, because the producers may be the ones that wait. A period
@@ -87,7 +87,7 @@ def find_standstills(source: str, samples: Sequence[Progress], *, certain: bool 
             yield Wait(source, "for the application to process a message", same[0].time, end.time)
 
 
-def _join_attempts(client: str, purpose: str, attempts: Iterable[Attempt]) -> Iterator[Wait]:
+def _waits_from_attempts(client: str, purpose: str, attempts: Iterable[ClientAttempt]) -> Iterator[Wait]:
     """Yield the waits of a client for its next success, given its attempts in the order of their invocation."""
     failing_since: int | None = None
     last_failure = last_success = 0
@@ -116,14 +116,15 @@ def _find_writer_waits(history: History) -> Iterator[Wait]:
             rows[history.writers[client], sends.partition[row]].append(row)
     for (writer, partition), writer_rows in rows.items():
         attempts = (
-            Attempt(sends.invoked[row], sends.returned[row], sends.outcome[row] == Outcome.OK) for row in writer_rows
+            ClientAttempt(sends.invoked[row], sends.returned[row], sends.outcome[row] == Outcome.OK)
+            for row in writer_rows
         )
-        yield from _join_attempts(writer, f"to write to {history.name(partition)}", attempts)
+        yield from _waits_from_attempts(writer, f"to write to {history.name(partition)}", attempts)
 
 
 def _find_reader_waits(history: History) -> Iterator[Wait]:
     polls = history.polls
-    names = _name_readers(history)
+    names = _reader_client_names(history)
     last_read: dict[tuple[str, int], int] = defaultdict(int)
     for reader, partition, time, value in zip(polls.reader, polls.partition, polls.time, polls.value, strict=True):
         key = names[reader], partition
@@ -155,7 +156,7 @@ def _find_queue_waits(history: History, queue: Queue) -> Iterator[Wait]:
             *(settlement.invoked for settlement in queue.settlements),
         ]
     )
-    for first, *_ in queue.by_message.values():
+    for first, *_ in queue.deliveries_by_message.values():
         if first.attempt == 1:
             idle_since = activity[bisect_left(activity, first.time) - 1]
             begin = max(idle_since, _find_write_time(history, first.value), history.due.get(first.value, 0))
@@ -170,9 +171,9 @@ def _find_worker_waits(queue: Queue) -> Iterator[Wait]:
 
 
 def _find_write_time(history: History, value: int) -> int:
-    row = history.sent_row(value)
+    row = history.find_send_row(value)
     return NEVER if row < 0 else history.sends.returned[row]
 
 
-def _name_readers(history: History) -> list[str]:
+def _reader_client_names(history: History) -> list[str]:
     return [session.rpartition(" session ")[0] for session in history.readers.names]

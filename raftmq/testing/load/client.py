@@ -17,7 +17,7 @@ from raftmq.testing.load.connections.base import (
     LoadConnection,
     Queue,
     Rejected,
-    Tally,
+    TrafficCounts,
     User,
 )
 from raftmq.testing.load.connections.grpc import GrpcConnection
@@ -46,7 +46,7 @@ CONNECTIONS: Mapping[Protocol, type[LoadConnection]] = {
 }
 
 
-async def connect(connection: LoadConnection, user: User, tally: Tally) -> None:
+async def connect(connection: LoadConnection, user: User, tally: TrafficCounts) -> None:
     """Open a new connection's socket, and make its handshake. Raises Closed."""
     address = connection.address
     source = (user.loopback_host, 0) if address.host == "127.0.0.1" != user.loopback_host else None
@@ -66,20 +66,20 @@ async def connect(connection: LoadConnection, user: User, tally: Tally) -> None:
 class Client:
     """A client with at most one connection to each node, which it opens when it needs it."""
 
-    def __init__(self, protocol: Protocol, user: User, tally: Tally) -> None:
-        self._kind = CONNECTIONS[protocol]
+    def __init__(self, protocol: Protocol, user: User, tally: TrafficCounts) -> None:
+        self._connection_class = CONNECTIONS[protocol]
         self._user = user
         self._tally = tally
         self._connections: dict[Address, LoadConnection] = {}
-        self._connecting: dict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._locating = asyncio.Lock()
+        self._connect_locks: dict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._leader_lookup_lock = asyncio.Lock()
 
     async def connection(self, address: Address) -> LoadConnection:
         """Return an open connection. Raises Closed."""
-        async with self._connecting[address]:
+        async with self._connect_locks[address]:
             connection = self._connections.get(address)
             if connection is None or connection.end_reason:
-                connection = self._kind(address, self._user, self._tally)
+                connection = self._connection_class(address, self._user, self._tally)
                 await connect(connection, self._user, self._tally)
                 self._connections[address] = connection
         return connection
@@ -87,7 +87,7 @@ class Client:
     def has_room(self, queue: Queue) -> bool:
         connection = self._connections.get(queue.address)
         if connection is None or connection.end_reason:
-            return not self._connecting[queue.address].locked()
+            return not self._connect_locks[queue.address].locked()
         return connection.has_room
 
     def close(self) -> None:
@@ -104,7 +104,9 @@ class Client:
 
     async def try_send(self, queue: Queue, values: Sequence[bytes], *, compress: bool = False) -> bool:
         """Send messages once, and return whether they were acknowledged."""
-        is_sent = await self._attempt([queue], lambda connection: connection.send(queue, values, compress=compress))
+        is_sent = await self._try_operation(
+            [queue], lambda connection: connection.send(queue, values, compress=compress)
+        )
         if is_sent:
             self._tally.acknowledged.update(int(value[:NUMBER_BYTES]) for value in values)
         return is_sent
@@ -114,23 +116,25 @@ class Client:
         offsets: dict[Queue, int] = {}
 
         async def consume_from_leader(led: Sequence[Queue]) -> None:
-            while len(by_leader(led)) == 1:
-                await self._attempt(led, lambda connection: connection.consume(led, offsets, decode=decode))
+            while len(group_queues_by_leader(led)) == 1:
+                await self._try_operation(led, lambda connection: connection.consume(led, offsets, decode=decode))
                 await asyncio.sleep(BACKOFF_SECONDS)
             raise NotLeader
 
         while True:
             with suppress(NotLeader):
-                await run_all(consume_from_leader(led) for led in by_leader(queues).values())
+                await run_all(consume_from_leader(led) for led in group_queues_by_leader(queues).values())
             self.close()
 
     async def hold(self, queue: Queue, until: float) -> None:
         """See `Connection.hold`."""
         while True:
-            await self._attempt([queue], lambda connection: connection.hold(queue, until))
+            await self._try_operation([queue], lambda connection: connection.hold(queue, until))
             await asyncio.sleep(BACKOFF_SECONDS)
 
-    async def _attempt(self, queues: Sequence[Queue], operation: Callable[[LoadConnection], Awaitable[None]]) -> bool:
+    async def _try_operation(
+        self, queues: Sequence[Queue], operation: Callable[[LoadConnection], Awaitable[None]]
+    ) -> bool:
         try:
             connection = await self.connection(queues[0].address)
             await operation(connection)
@@ -138,22 +142,22 @@ class Client:
             return False
         except Rejected as error:
             self._tally.note_rejection(error)
-            if isinstance(error, NotLeader) and not self._locating.locked():
-                await self._locate(queues, connection)
+            if isinstance(error, NotLeader) and not self._leader_lookup_lock.locked():
+                await self._refresh_leaders(queues, connection)
             return False
         return True
 
-    async def _locate(self, queues: Sequence[Queue], connection: LoadConnection) -> None:
+    async def _refresh_leaders(self, queues: Sequence[Queue], connection: LoadConnection) -> None:
         """Update the leaders of a topic's partitions. Nodes forward the requests of all protocols but Kafka's."""
         assert isinstance(connection, KafkaConnection)
-        async with self._locating:
+        async with self._leader_lookup_lock:
             with suppress(Closed):
                 leaders = await connection.leaders(queues[0].name)
                 for queue in queues:
                     queue.address = leaders.get(queue.partition, queue.address)
 
 
-def by_leader(queues: Sequence[Queue]) -> dict[Address, list[Queue]]:
+def group_queues_by_leader(queues: Sequence[Queue]) -> dict[Address, list[Queue]]:
     led = defaultdict(list)
     for queue in queues:
         led[queue.address].append(queue)

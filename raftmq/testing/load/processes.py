@@ -39,32 +39,36 @@ class LoadError(Exception):
     """A load has raised an exception, or its process has died."""
 
 
-class Signals:
+class ControlChannel:
     """Exchanges start and stop signals between a load generator process and the main process."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._begun = asyncio.Event()
+        self._start_event = asyncio.Event()
         self.ending = asyncio.Event()
         self.payload: Any = None
         """The payload of the stop signal."""
-        self._subject: object = None
-        self._answering: asyncio.Task[None] | None = None
+        self._call_target: object = None
+        self._call_task: asyncio.Task[None] | None = None
 
     async def wait_for_start(self) -> None:
         """Report that this load generator is ready, and wait for the signal that starts all of them."""
-        self._connection.send((_Signal.READY, None))
-        await self._begun.wait()
+        self._connection.send((_ControlMessageType.READY, None))
+        await self._start_event.wait()
 
     async def serve(self, subject: object) -> None:
         """Report that this load generator is ready, and run each ``Worker.call`` on `subject` until the stop signal."""
-        self._subject = subject
-        self._connection.send((_Signal.READY, None))
+        self._call_target = subject
+        self._connection.send((_ControlMessageType.READY, None))
         await self.ending.wait()
 
-    async def _answer(self, function: Callable[..., Awaitable[object]], arguments: Any, options: Any) -> None:
+    async def _run_call_and_reply(
+        self, function: Callable[..., Awaitable[object]], arguments: Any, options: Any
+    ) -> None:
         try:
-            self._connection.send((_Signal.ANSWER, await function(self._subject, *arguments, **options)))
+            self._connection.send(
+                (_ControlMessageType.ANSWER, await function(self._call_target, *arguments, **options))
+            )
         except Exception as error:  # noqa: BLE001  every error is reported to the main process
             self._connection.send(_failure_signal(error))
 
@@ -76,10 +80,10 @@ class Signals:
             signal.setitimer(signal.ITIMER_REAL, _TERMINATE_SECONDS)  # ends this process even if a task does not stop
             load.cancel()
             return
-        if word is _Signal.BEGIN:
-            self._begun.set()
-        elif word is _Signal.CALL:
-            self._answering = asyncio.create_task(self._answer(*content))
+        if word is _ControlMessageType.BEGIN:
+            self._start_event.set()
+        elif word is _ControlMessageType.CALL:
+            self._call_task = asyncio.create_task(self._run_call_and_reply(*content))
         else:
             self.payload = content
             self.ending.set()
@@ -88,10 +92,10 @@ class Signals:
 class Load(Protocol[Outcome]):
     """A workload that runs in its own process. Both the workload and its result are pickled."""
 
-    async def run(self, signals: Signals) -> Outcome: ...
+    async def run(self, signals: ControlChannel) -> Outcome: ...
 
 
-class _Signal(Enum):
+class _ControlMessageType(Enum):
     """The types of message between the main process and a load generator process. Each carries a payload, a result or
     None.
     """
@@ -116,7 +120,7 @@ class Worker(Generic[OutcomeT]):
     """The modules that are imported once for all workers. Only those of a program's first worker count."""
 
     def __init__(self, load: Load[OutcomeT]) -> None:
-        self.preload()
+        self.preload_imports()
         self._thread = ThreadPoolExecutor(1)
         """Waits for the process. Many workers would use up the threads of the event loop's own executor."""
         self._connection, child_connection = _CONTEXT.Pipe()
@@ -125,7 +129,7 @@ class Worker(Generic[OutcomeT]):
         child_connection.close()  # so that the connection closes when the worker dies
 
     @classmethod
-    def preload(cls) -> None:
+    def preload_imports(cls) -> None:
         """Begin the imports in the background, unless that has been done. They take seconds."""
         _CONTEXT.set_forkserver_preload(list(cls.preloaded))
         forkserver.ensure_running()
@@ -137,10 +141,10 @@ class Worker(Generic[OutcomeT]):
 
     async def ready(self) -> None:
         """Wait until the load generator is ready to start."""
-        await self._receive_reply(_Signal.READY)
+        await self._receive_reply(_ControlMessageType.READY)
 
     def begin(self) -> None:
-        self._connection.send((_Signal.BEGIN, None))
+        self._connection.send((_ControlMessageType.BEGIN, None))
 
     async def call(
         self,
@@ -149,19 +153,21 @@ class Worker(Generic[OutcomeT]):
         **options: Arguments.kwargs,
     ) -> ResultT:
         """Await `function` in the process, on the subject that it serves. Calls run one at a time, and are pickled."""
-        result: ResultT = await self._receive_reply(_Signal.ANSWER, (_Signal.CALL, (function, arguments, options)))
+        result: ResultT = await self._receive_reply(
+            _ControlMessageType.ANSWER, (_ControlMessageType.CALL, (function, arguments, options))
+        )
         return result
 
     def end(self, payload: object = None) -> None:
         """Tell a workload that has no fixed duration to stop. This does nothing if it has already ended."""
         try:
-            self._connection.send((_Signal.END, payload))
+            self._connection.send((_ControlMessageType.END, payload))
         except OSError:
             return  # `outcome` reports the result
 
     async def outcome(self) -> OutcomeT:
         """Wait for the workload's result."""
-        outcome: OutcomeT = await self._receive_reply(_Signal.DONE)
+        outcome: OutcomeT = await self._receive_reply(_ControlMessageType.DONE)
         return outcome
 
     def failure(self, message: str, trace: str = "") -> Exception:
@@ -187,7 +193,7 @@ class Worker(Generic[OutcomeT]):
     def _exit_error(self) -> Exception:
         return self.failure(f"a load generator process exited with status {self._process.exitcode}")
 
-    async def _receive_reply(self, expected: _Signal, request: object = None) -> Any:
+    async def _receive_reply(self, expected: _ControlMessageType, request: object = None) -> Any:
         def exchange() -> Any:
             if request is not None:
                 self._connection.send(request)
@@ -198,15 +204,15 @@ class Worker(Generic[OutcomeT]):
         except (EOFError, OSError):
             await asyncio.to_thread(self._process.join, _TERMINATE_SECONDS)
             raise self._exit_error() from None
-        if word is _Signal.FAILED:
+        if word is _ControlMessageType.FAILED:
             text, trace = content
             raise self.failure(f"a load generator failed: {text}", trace)
         assert word is expected, word
         return content
 
 
-def _failure_signal(error: Exception) -> tuple[_Signal, tuple[str, str]]:
-    return _Signal.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
+def _failure_signal(error: Exception) -> tuple[_ControlMessageType, tuple[str, str]]:
+    return _ControlMessageType.FAILED, (f"{type(error).__name__}: {error}", traceback.format_exc())
 
 
 def _main(connection: Connection, load: Load[Any], environment: Mapping[str, str]) -> None:
@@ -215,7 +221,7 @@ def _main(connection: Connection, load: Load[Any], environment: Mapping[str, str
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl-C
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            word: tuple[_Signal, Any] = _Signal.DONE, runner.run(_run(connection, load))
+            word: tuple[_ControlMessageType, Any] = _ControlMessageType.DONE, runner.run(_run(connection, load))
     except asyncio.CancelledError:
         return
     except Exception as error:  # noqa: BLE001  every error is reported to the main process
@@ -226,7 +232,7 @@ def _main(connection: Connection, load: Load[Any], environment: Mapping[str, str
 
 
 async def _run(connection: Connection, load: Load[Any]) -> Any:
-    signals = Signals(connection)
+    signals = ControlChannel(connection)
     task = asyncio.ensure_future(load.run(signals))
     loop = asyncio.get_running_loop()
     loop.add_reader(connection.fileno(), signals.receive_signal, task)

@@ -12,7 +12,7 @@ from itertools import cycle, islice
 from typing import NamedTuple
 
 from raftmq.testing.load.client import CONNECTIONS, LOAD_USER, Client, Protocol
-from raftmq.testing.load.connections.base import NUMBER_BYTES, Queue, Tally, User
+from raftmq.testing.load.connections.base import NUMBER_BYTES, Queue, TrafficCounts, User
 from raftmq.testing.load.tasks import run_all, run_in_background, wait_or_cancel
 
 PRODUCERS = 48
@@ -53,13 +53,13 @@ class Traffic:
         self._user = user
         self.protocol = protocol
         self.kind = CONNECTIONS[protocol]
-        self.tally = Tally()
-        self._sent = 0
-        self._noise = base64.b64encode(random.randbytes(_NOISE_BYTES))  # SQS carries only text
+        self.tally = TrafficCounts()
+        self._sent_count = 0
+        self._random_filler = base64.b64encode(random.randbytes(_NOISE_BYTES))  # SQS carries only text
 
     @contextmanager
     def clients(
-        self, number: int, protocol: Protocol | None = None, tally: Tally | None = None
+        self, number: int, protocol: Protocol | None = None, tally: TrafficCounts | None = None
     ) -> Iterator[list[Client]]:
         clients = [Client(protocol or self.protocol, self._user, tally or self.tally) for _ in range(number)]
         try:
@@ -70,10 +70,10 @@ class Traffic:
 
     def values(self, batch: Batch) -> list[bytes]:
         size = batch.message_bytes - NUMBER_BYTES
-        at = random.randrange(len(self._noise) - size)
-        filler = b"x" * size if batch.is_compressed else self._noise[at : at + size]
-        numbers = range(self._sent, self._sent + batch.messages)
-        self._sent += batch.messages
+        at = random.randrange(len(self._random_filler) - size)
+        filler = b"x" * size if batch.is_compressed else self._random_filler[at : at + size]
+        numbers = range(self._sent_count, self._sent_count + batch.messages)
+        self._sent_count += batch.messages
         return [b"%0*d%b" % (NUMBER_BYTES, number, filler) for number in numbers]
 
     async def send(self, batches: Iterable[Batch], in_flight: int, protocol: Protocol | None = None) -> None:
@@ -90,11 +90,11 @@ class Traffic:
         with self.clients(producers, protocol) as clients:
             await run_all(send_remaining(client) for client in islice(cycle(clients), in_flight))
 
-    async def rates(self, warm_up_seconds: float, seconds: float) -> Rates:
+    async def measure_rates(self, warm_up_seconds: float, seconds: float) -> Rates:
         """Wait for the load to settle, and then measure it for `seconds`."""
 
         def totals() -> tuple[float, ...]:
-            return self._sent, len(self.tally.acknowledged), time.process_time()
+            return self._sent_count, len(self.tally.acknowledged), time.process_time()
 
         await asyncio.sleep(warm_up_seconds)
         began = time.monotonic()
@@ -125,7 +125,7 @@ class Traffic:
         with self.clients(PRODUCERS if self.kind.is_pipelined else UNPIPELINED_PRODUCERS_MAX) as clients:
             async with run_in_background(()) as sends:
                 async with run_in_background([send_at_rate(clients)]):
-                    rates = await self.rates(seconds / 4, seconds * 3 / 4)
+                    rates = await self.measure_rates(seconds / 4, seconds * 3 / 4)
                 if sends:
                     await wait_or_cancel(seconds, asyncio.wait(sends))
         return rates

@@ -17,8 +17,8 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import Frame, StorageError
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
-from raftmq.testing.sim.models.client_history import Operation, Oracle
-from raftmq.testing.sim.scenarios.retention_scenario import Histories
+from raftmq.testing.sim.models.client_history import Operation, OperationRecorder
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256
@@ -33,22 +33,22 @@ class Checker:
     def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
         self.states: Counter[str] = Counter()
         """How often the run reached each state of interest."""
-        self.oracle = Oracle(self.on_operation_ended, clock)
+        self.oracle = OperationRecorder(self.on_operation_ended, clock)
         self._nodes = nodes
-        self.histories = Histories()
-        self._sights: dict[tuple[int, GroupId], ReplicaObservation] = {}
-        self._halted: set[Replica] = set()
+        self.histories = CommittedLogs()
+        self._last_observations: dict[tuple[int, GroupId], ReplicaObservation] = {}
+        self._halted_replicas: set[Replica] = set()
         self._log_starts: Counter[GroupId] = Counter()
         """The highest log start offset that any replica of each group has had."""
         self._repaired_files: Counter[NodeProcess] = Counter()
         """How many files each process had repaired when its logs were last checked for placeholders."""
-        self._turns = 0
+        self._turn_count = 0
         self.invariants = all_invariants(nodes, self.oracle, self.histories)
-        self._asked = {moment: self._invariants_with_hook(moment) for moment in MOMENTS}
+        self._invariants_by_hook = {moment: self._invariants_with_hook(moment) for moment in MOMENTS}
 
     def mute(self) -> None:
         """Stop checking, so that the teardown of a finished run reports nothing."""
-        self._asked = {moment: [] for moment in MOMENTS}
+        self._invariants_by_hook = {moment: [] for moment in MOMENTS}
 
     def _invariants_with_hook(self, moment: str) -> list[Invariant]:
         """Return the invariants that implement the hook method named `moment`."""
@@ -59,45 +59,45 @@ class Checker:
 
     def on_boot(self, process: NodeProcess) -> None:
         """Start observing the replicas of a process that has just read its disk."""
-        for key in [key for key in self._sights if key[0] == process.number]:
-            del self._sights[key]
+        for key in [key for key in self._last_observations if key[0] == process.number]:
+            del self._last_observations[key]
         if process.node.is_put_back:
             return
-        for invariant in self._asked["on_boot"]:
+        for invariant in self._invariants_by_hook["on_boot"]:
             invariant.on_boot(process)
         store = process.node.store
         self.states["suspect disks"] += store.identity.suspect
         self.states["snapshots interrupted by a crash"] += sum(row.installing is not None for row in store.replicas())
 
     def on_turn(self, process: NodeProcess, groups: set[GroupId]) -> None:
-        self._turns += 1
+        self._turn_count += 1
         node_core = process.node_core
         if groups and node_core is not None and not process.node.is_put_back:
             for group_id in sorted(groups):
                 group = node_core.replicas.group(group_id)
                 if group is not None:
                     self._observe_replica(process, group)
-                elif (sight := self._sights.get((process.number, group_id))) is not None:
-                    self._look_at_removed(sight)
-        if self._turns % FULL_EVERY == 0:
+                elif (sight := self._last_observations.get((process.number, group_id))) is not None:
+                    self._observe_removed_replica(sight)
+        if self._turn_count % FULL_EVERY == 0:
             self.check_all_replicas()
 
     def on_send(self, process: NodeProcess, frame: Frame) -> None:
         if process.node.is_put_back:
-            self._check_silent(process, frame)
+            self._check_no_votes_or_acks(process, frame)
             return
         for addressed in frame.messages:
-            for invariant in self._asked["on_send"]:
+            for invariant in self._invariants_by_hook["on_send"]:
                 invariant.on_send(process, addressed.group, addressed.message)
 
-    def _check_silent(self, process: NodeProcess, frame: Frame) -> None:
+    def _check_no_votes_or_acks(self, process: NodeProcess, frame: Frame) -> None:
         for addressed in frame.messages:
             message = addressed.message
             counts = isinstance(message, AppendReply) or (isinstance(message, VoteReply) and message.granted)
             assert not counts, f"{process.name} sent {message} although its disk was rolled back to an older copy"
 
     def on_operation_ended(self, operation: Operation) -> None:
-        for invariant in self._asked["on_operation_ended"]:
+        for invariant in self._invariants_by_hook["on_operation_ended"]:
             invariant.on_operation_ended(operation)
 
     def check_all_replicas(self) -> None:
@@ -108,11 +108,11 @@ class Checker:
                 continue
             for group in process.node_core.replicas.groups.values():
                 self._observe_replica(process, group)
-                self._survey(process, group)
+                self._run_deep_checks(process, group)
             self._check_repairs(process)
-            for key in [key for key in self._sights if key[0] == node.number]:
+            for key in [key for key in self._last_observations if key[0] == node.number]:
                 if process.node_core.replicas.group(key[1]) is None:
-                    del self._sights[key]
+                    del self._last_observations[key]
 
     # -- looking -----------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class Checker:
         if not replica.status.is_running:
             return  # the replica's log is being replaced
         key = process.number, replica.id
-        before = self._sights.get(key)
+        before = self._last_observations.get(key)
         shown = _replica_fingerprint(process, replica)
         if before is not None and before.group is replica and before.shown == shown:
             return
@@ -137,49 +137,49 @@ class Checker:
             sight = self._observe_snapshot_install(process, replica, before)
         else:
             sight = ReplicaObservation(process, replica, before, before.chains, before.terms)
-            self._compare(sight, before)
+            self._diff_observed_logs(sight, before)
         sight.shown = shown
         history = self.histories.for_group(replica.id)
         chain_count = len(history.chains)
-        history.note(sight.commit, lambda index: self._entry(sight, index))
-        self._sights[key] = sight
+        history.record_up_to(sight.commit, lambda index: self._read_entry(sight, index))
+        self._last_observations[key] = sight
         self._count(sight, before)
-        for invariant in self._asked["on_replica_changed"]:
+        for invariant in self._invariants_by_hook["on_replica_changed"]:
             invariant.on_replica_changed(sight)
         sight.before = None  # one step back is enough
         if chain_count <= sight.commit:
-            self._check_committed(sight, chain_count)
+            self._run_commit_hooks(sight, chain_count)
 
-    def _look_at_removed(self, sight: ReplicaObservation) -> None:
+    def _observe_removed_replica(self, sight: ReplicaObservation) -> None:
         """Note the entries that a replica applied in the turn that removed it. No other replica may ever apply them."""
         if sight.generation == sight.group.generation and not sight.process.node.store.has_failed:
             history = self.histories.for_group(sight.group_id)
             chain_count = len(history.chains)
-            history.note(sight.group.machine.applied_index, lambda index: self._entry(sight, index))
-            self._check_committed(sight, chain_count)
+            history.record_up_to(sight.group.machine.applied_index, lambda index: self._read_entry(sight, index))
+            self._run_commit_hooks(sight, chain_count)
 
-    def _check_committed(self, sight: ReplicaObservation, first: int) -> None:
+    def _run_commit_hooks(self, sight: ReplicaObservation, first: int) -> None:
         if isinstance(sight.group.machine, PartitionMachine):
             history = self.histories.for_group(sight.group_id)
             for index in range(first, len(history.chains)):
-                for invariant in self._asked["on_commit"]:
+                for invariant in self._invariants_by_hook["on_commit"]:
                     invariant.on_commit(sight, history.entry(LogIndex(index)))
 
-    def _survey(self, process: NodeProcess, replica: Replica) -> None:
-        sight = self._sights.get((process.number, replica.id))
+    def _run_deep_checks(self, process: NodeProcess, replica: Replica) -> None:
+        sight = self._last_observations.get((process.number, replica.id))
         is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
         if sight is None or not is_seen or process.node.store.has_failed or not replica.status.is_running:
             return
-        for invariant in self._asked["on_survey"]:
+        for invariant in self._invariants_by_hook["on_survey"]:
             invariant.on_survey(sight)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
         """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
         if process.core.recovery.trouble:
             return
-        if process.node.has_read_damage:
-            self._halted.add(replica)
-            self.states["replicas halted over damage"] = len(self._halted)
+        if process.node.has_hit_read_fault:
+            self._halted_replicas.add(replica)
+            self.states["replicas halted over damage"] = len(self._halted_replicas)
             return
         raise AssertionError(f"{process.name}: Raft group {replica.id} halted: {replica.halt_reason}")
 
@@ -191,10 +191,12 @@ class Checker:
         self._repaired_files[process] = repaired_files
         for replica in process.core.replicas.groups.values():
             if replica.status.is_running:
-                with process.node.store.intact():
-                    self.originals(replica, process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
+                with process.node.store.bypassing_faults():
+                    self.resolve_placeholders(
+                        replica, process.node.logs.scan_headers(replica.generation, replica.row.raft_start)
+                    )
 
-    def originals(self, replica: Replica, entries: Iterable[LogEntry]) -> list[LogEntry]:
+    def resolve_placeholders(self, replica: Replica, entries: Iterable[LogEntry]) -> list[LogEntry]:
         """Return a replica's `entries`, with the committed entry in the place of each placeholder.
 
         Raises AssertionError if a placeholder has destroyed records that were neither deleted nor given up.
@@ -208,13 +210,13 @@ class Checker:
 
     def _observe_first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
-        with process.node.store.intact():
+        with process.node.store.bypassing_faults():
             stored = list(process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
         start = replica.row.raft_start
         last = replica.node.last_index
         entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
         history = self.histories.for_group(replica.id)
-        entries = self.originals(replica, entries)
+        entries = self.resolve_placeholders(replica, entries)
         chains, terms = history.before(replica)
         chains += [entry.chain for entry in entries]
         terms += [entry.term for entry in entries]
@@ -236,19 +238,19 @@ class Checker:
             self.states["snapshots installed under a leader change"] += 1
         return sight
 
-    def _entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
+    def _read_entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
         """Return an entry of the observed log, including its payload."""
         replica = sight.group
         if index < replica.row.raft_start:
             return self.histories.for_group(replica.id).entry(index)
         try:
             entry = replica.entry(index) or sight.process.node.peek(replica.generation, index)
-            return self.originals(replica, [entry])[0] if entry.is_placeholder else entry
+            return self.resolve_placeholders(replica, [entry])[0] if entry.is_placeholder else entry
         except StorageError:
             where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 
-    def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
+    def _diff_observed_logs(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
         """Find the entries that were removed or appended since `before`, by comparing the log's running checksums.
 
         An entry can be replaced and leave the cache between two observations. Its term then shows that.
@@ -273,7 +275,7 @@ class Checker:
             return
         del chains[kept + 1 :], terms[kept + 1 :]
         sight.kept = LogIndex(kept)
-        sight.entries = tuple([self._entry(sight, LogIndex(index)) for index in range(kept + 1, sight.last + 1)])
+        sight.entries = tuple([self._read_entry(sight, LogIndex(index)) for index in range(kept + 1, sight.last + 1)])
         chains += [entry.chain for entry in sight.entries]
         terms += [entry.term for entry in sight.entries]
 
@@ -300,7 +302,7 @@ def _replica_fingerprint(process: NodeProcess, replica: Replica) -> tuple[object
         node.term,
         node.last_index,
         node.commit_index,
-        replica.end_chain,
+        replica.end_chain_hash,
         replica.generation,
         replica.row,
         machine,

@@ -23,7 +23,7 @@ from raftmq.client.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 
 T = TypeVar("T")
 
@@ -43,8 +43,8 @@ class Cluster:
 
     def __init__(self, nodes: int = 3, seed: int = 0) -> None:
         self._cluster = SimCluster(Plan(seed, nodes, min(3, nodes), heartbeat_ms=100, election_ms=ELECTION_MS))
-        self._process = self._cluster.client_process("user")
-        self._clients = 0
+        self._client_process = self._cluster.client_process("user")
+        self._client_count = 0
 
     def __enter__(self) -> Self:
         self._cluster.start()
@@ -68,8 +68,8 @@ class Cluster:
 
     def client(self) -> Client:
         """Return a client that knows every node. Use it in an ``async with`` block of your coroutine."""
-        self._clients += 1
-        return self._cluster.client_in(self._process, f"user {self._clients}")
+        self._client_count += 1
+        return self._cluster.create_client_in_process(self._client_process, f"user {self._client_count}")
 
     def run(self, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
         """Run a coroutine to completion and return its result."""
@@ -77,7 +77,7 @@ class Cluster:
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a coroutine, which runs whenever virtual time advances."""
-        return self._process.start_task(work)
+        return self._client_process.start_task(work)
 
     def wait(self, task: asyncio.Task[T], limit_s: float = 60.0) -> T:
         """Advance time until the task is done, and return its result."""
@@ -112,13 +112,15 @@ class Cluster:
         leaders: list[int] = []
 
         def has_one_leader() -> bool:
-            leaders[:] = [number for number in self._cluster.nodes if self._leads(number, topic, partition)]
+            leaders[:] = [
+                number for number in self._cluster.nodes if self._is_partition_leader(number, topic, partition)
+            ]
             return len(leaders) == 1
 
         self.until(has_one_leader)
         return leaders[0]
 
-    def _leads(self, number: int, topic: str, partition: int) -> bool:
+    def _is_partition_leader(self, number: int, topic: str, partition: int) -> bool:
         process = self._cluster.nodes[number].process
         if process is None or process.node_core is None or process.is_paused:
             return False
@@ -140,7 +142,7 @@ class Cluster:
 
     def cut(self, source: int, target: int) -> None:
         """Cut one link, one way."""
-        self._cluster.network.cut(source, target, Cut.DROP)
+        self._cluster.network.cut(source, target, CutMode.DROP)
 
     def heal(self) -> None:
         """Restore every link."""

@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES
-from raftmq.testing.sim.scenarios.consumer_group_scenario import Life
-from raftmq.testing.sim.scenarios.scenario_generator import KINDS, MEMBER_KINDS, Plan, Step, draw
+from raftmq.testing.sim.scenarios.consumer_group_scenario import MemberLifetime
+from raftmq.testing.sim.scenarios.scenario_generator import KINDS, MEMBER_KINDS, Plan, ScheduledFault, draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.workloads.queue_workload import WorkerFault
 from raftmq.testing.sim.world.network import NetworkConditions
@@ -78,7 +78,7 @@ SEEDS_A_PROCESS = 1_000
 """The number of seeds after which a worker process is replaced."""
 
 
-def sources() -> Iterator[Path]:
+def simulated_source_files() -> Iterator[Path]:
     for file in sorted(PACKAGE.rglob("*.py")):
         if not any(file.is_relative_to(PACKAGE / part) for part in APART):
             yield file
@@ -87,7 +87,7 @@ def sources() -> Iterator[Path]:
 def source_hash() -> str:
     """Return a hash, in 16 hexadecimal digits, of every module that the simulation runs."""
     digest = blake2b(digest_size=8)
-    for file in sources():
+    for file in simulated_source_files():
         digest.update(str(file.relative_to(PACKAGE)).encode() + b"\0" + file.read_bytes())
     return digest.hexdigest()
 
@@ -137,7 +137,7 @@ class Summary:
         return self.events / self.cpu_s if self.cpu_s else 0.0
 
     @property
-    def holes(self) -> list[str]:
+    def coverage_gaps(self) -> list[str]:
         """The coverage gaps: faults that never took effect, and states that were never reached."""
         kinds = [kind for kind in (*KINDS, *MEMBER_KINDS) if not self.faults[kind]]
         return kinds + [state for state in (*WORTH_REACHING, *PAIR_STATES) if not self.states[state]]
@@ -153,7 +153,7 @@ class Summary:
             "events_per_second_and_core": round(self.speed),
             "faults": dict(sorted(self.faults.items())),
             "states": dict(sorted(self.states.items())),
-            "holes": self.holes,
+            "holes": self.coverage_gaps,
         }
 
     @classmethod
@@ -223,22 +223,22 @@ class Results:
 
     def __init__(self, file: Path, source: str) -> None:
         self._file = file
-        self._source = source
-        self._new: list[tuple[Result, float]] = []
-        self._written = time.monotonic()
+        self._source_hash = source
+        self._unwritten_results: list[tuple[Result, float]] = []
+        self._last_write_time = time.monotonic()
 
     def read(self) -> Summary:
         """Return the results for this version of the code, which are empty if the file is for another version."""
         if self._file.exists():
             document = json.loads(self._file.read_text(encoding="utf-8"))
-            if document.get("source") == self._source:
+            if document.get("source") == self._source_hash:
                 return Summary.from_json(document)
-        return Summary(self._source)
+        return Summary(self._source_hash)
 
     def add(self, result: Result, seconds: float) -> None:
         """Add the result of a seed. It reaches the file within a few seconds, or with the next ``write``."""
-        self._new.append((result, seconds))
-        if time.monotonic() - self._written >= WRITE_EVERY_S:
+        self._unwritten_results.append((result, seconds))
+        if time.monotonic() - self._last_write_time >= WRITE_EVERY_S:
             self.write()
 
     def write(self) -> Summary:
@@ -247,21 +247,21 @@ class Results:
         with self._file.with_name(f"{self._file.name}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             recorded = self.read()
-            for result, seconds in self._new:
+            for result, seconds in self._unwritten_results:
                 recorded.add(result, seconds)
-            clean = {"clean": len(recorded.clean), "clean_seeds": _spans(recorded.clean)}
+            clean = {"clean": len(recorded.clean), "clean_seeds": _consecutive_seed_ranges(recorded.clean)}
             written = self._file.with_name(f"{self._file.name}.{os.getpid()}")
             with written.open("w", encoding="utf-8") as out:
                 out.write(json.dumps({**clean, **recorded.as_json()}, indent=2) + "\n")
                 out.flush()
                 os.fsync(out.fileno())
             written.replace(self._file)
-        self._new.clear()
-        self._written = time.monotonic()
+        self._unwritten_results.clear()
+        self._last_write_time = time.monotonic()
         return recorded
 
 
-def _spans(seeds: Iterable[int]) -> list[list[int]]:
+def _consecutive_seed_ranges(seeds: Iterable[int]) -> list[list[int]]:
     """Return the first and last number of every run of consecutive seeds."""
     spans: list[list[int]] = []
     for seed in sorted(seeds):
@@ -272,7 +272,7 @@ def _spans(seeds: Iterable[int]) -> list[list[int]]:
     return spans
 
 
-Fault = Step | WorkerFault | Life | NetworkConditions
+Fault = ScheduledFault | WorkerFault | MemberLifetime | NetworkConditions
 """Anything that shrinking can remove: a fault step, a worker fault, a group member's lifetime or network errors."""
 
 
@@ -302,7 +302,7 @@ def shrink(
         size = max(1, len(faults) // pieces)
         for start in range(0, len(faults), size):
             fewer = faults[:start] + faults[start + size :]
-            candidate = _with(seed, fewer)
+            candidate = _plan_with_faults(seed, fewer)
             candidate_result = run_plan(candidate)
             runs += 1
             if not candidate_result.passed:
@@ -321,13 +321,13 @@ def shrink(
     return plan, result
 
 
-def _with(seed: int, faults: Sequence[Fault]) -> Plan:
+def _plan_with_faults(seed: int, faults: Sequence[Fault]) -> Plan:
     """Return the plan of a seed with only these faults."""
     plan = draw(seed)
-    plan.steps = [fault for fault in faults if isinstance(fault, Step)]
+    plan.steps = [fault for fault in faults if isinstance(fault, ScheduledFault)]
     plan.worker_faults = [fault for fault in faults if isinstance(fault, WorkerFault)]
     if plan.group is not None:
-        plan.group = replace(plan.group, lives=tuple(fault for fault in faults if isinstance(fault, Life)))
+        plan.group = replace(plan.group, lives=tuple(fault for fault in faults if isinstance(fault, MemberLifetime)))
     if not any(isinstance(fault, NetworkConditions) for fault in faults):
         plan.conditions.disable_faults()
     return plan

@@ -28,27 +28,27 @@ from raftmq.errors import OverflowDropped
 from raftmq.node.io_interfaces import StorageError
 from raftmq.testing.sim.faults.injector import Faults
 from raftmq.testing.sim.faults.membership_changes import Members
-from raftmq.testing.sim.invariants import Final, Violated
+from raftmq.testing.sim.invariants import FinalState, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
-from raftmq.testing.sim.models.client_history import Answer, Oracle, Partition, partition_name
+from raftmq.testing.sim.models.client_history import Answer, OperationRecorder, Partition, partition_name
 from raftmq.testing.sim.pairs.runner import PairRun
 from raftmq.testing.sim.progress.runner import ProgressRun
 from raftmq.testing.sim.scenarios.retention_scenario import records
 from raftmq.testing.sim.scenarios.scenario_generator import MEMBER_KINDS, Plan, draw
 from raftmq.testing.sim.workloads import workload
 from raftmq.testing.sim.workloads.compaction_workload import CompactionWorkload
-from raftmq.testing.sim.workloads.consumer_group_workload import Memberships
+from raftmq.testing.sim.workloads.consumer_group_workload import ConsumerGroupWorkload
 from raftmq.testing.sim.workloads.queue_workers import QueueWorkers
 from raftmq.testing.sim.workloads.stub_clients import (
     StubClientPlan,
-    call_anybody,
-    call_under_ids,
-    call_with_record_ids,
+    call_random_nodes,
     churn_bindings,
     publish,
+    send_with_message_ids,
+    send_with_record_ids,
 )
 from raftmq.testing.sim.workloads.transaction_workload import TransactionWorkload
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import Failure, RecoveryTimeout, SimCluster
 from raftmq.testing.sim.world.process import Process
@@ -100,7 +100,7 @@ def run_plan(plan: Plan, *, keep_trace: bool = False) -> Result:
 
 
 @contextmanager
-def _quiet_clients() -> Iterator[None]:
+def _silence_client_logs() -> Iterator[None]:
     """Silence the warnings of clients, which would only report the planned faults."""
     logger = logging.getLogger("raftmq")
     before = logger.level
@@ -116,10 +116,10 @@ def finish(simulation: Simulation) -> Result:
     error = ""
     details = ""
     try:
-        with _quiet_clients():
+        with _silence_client_logs():
             simulation.run()
     except (Failure, AssertionError, StorageError) as failure:
-        error, details = _describe(failure, simulation)
+        error, details = _describe_exception(failure, simulation)
     cluster = simulation.cluster
     states = cluster.checker.states + cluster.checker.oracle.counts
     states += cluster.network.transfers + cluster.network.stream_receives + cluster.network.path_changes
@@ -129,7 +129,7 @@ def finish(simulation: Simulation) -> Result:
     states["segment files repaired"] += sum(node_core.repairer.files.repaired_files for node_core in assemblies)
     for reason, refused in cluster.network.rejections.items():
         states[f"call {reason}"] = refused
-    states["catch-ups from disk"] = sum(driver.catch_ups for driver in cluster.drivers)
+    states["catch-ups from disk"] = sum(driver.catch_ups for driver in cluster.storage_drivers)
     result = Result(
         simulation.plan.seed,
         cluster.digest(),
@@ -141,12 +141,12 @@ def finish(simulation: Simulation) -> Result:
         simulation.faults.fired + simulation.members.fired,
         states,
     )
-    with _quiet_clients():
+    with _silence_client_logs():
         cluster.close()
     return result
 
 
-def _describe(failure: BaseException, simulation: Simulation) -> tuple[str, str]:
+def _describe_exception(failure: BaseException, simulation: Simulation) -> tuple[str, str]:
     cause = failure.__cause__ if isinstance(failure, Failure) and failure.__cause__ is not None else failure
     text = str(cause) or type(cause).__name__
     if isinstance(cause, AssertionError) and not isinstance(cause, Violated):
@@ -174,13 +174,13 @@ class Simulation:
         self.members = Members(self.cluster, Random(f"members {plan.seed}"))
         self.workforce = QueueWorkers(self.cluster)
         self.cluster.storage_failed = self.faults.storage_failed
-        self.memberships = None if plan.group is None else Memberships(self.cluster, plan.group)
+        self.memberships = None if plan.group is None else ConsumerGroupWorkload(self.cluster, plan.group)
         self.transacting = None if plan.transactions is None else TransactionWorkload(self.cluster, plan.transactions)
         self.compacting = None if plan.compaction is None else CompactionWorkload(self.cluster, plan.compaction)
         self.pairs = None if plan.pairs is None else PairRun.of(self.cluster, plan.pairs)
-        self._tasks: list[tuple[Process, Task]] = []
-        self._running: list[asyncio.Task[None]] = []
-        self._asking: list[tuple[Process, asyncio.Task[None]]] = []
+        self._tasks: list[tuple[Process, ClientTask]] = []
+        self._running_client_tasks: list[asyncio.Task[None]] = []
+        self._abandonable_clients: list[tuple[Process, asyncio.Task[None]]] = []
         """Clients whose calls may end without an answer: no later step depends on them."""
 
     def run(self) -> None:
@@ -200,17 +200,17 @@ class Simulation:
         cluster = self.cluster
         cluster.start()
         process, client = cluster.client("setup")
-        task = self._task(process, client, "setup", 0)
+        task = self._create_client_task(process, client, "setup", 0)
         created = cluster.spawn(process, self.workforce.create(task, workload.create(task, self.plan)))
         cluster.expect(FORM_MICROS, created.done, "no cluster was formed, or its topics were not created")
         if self.memberships is not None:
-            self.memberships.prime(FORM_MICROS)
+            self.memberships.warm_up_coordinator(FORM_MICROS)
         if self.transacting is not None:
-            self.transacting.prime(FORM_MICROS)
+            self.transacting.set_up_queue_and_coordinator(FORM_MICROS)
         if self.compacting is not None:
-            self.compacting.prime(FORM_MICROS)
+            self.compacting.create_topic(FORM_MICROS)
         if self.pairs is not None:
-            self.pairs.prime()
+            self.pairs.create_topic()
 
     def _run_safety_phase(self) -> None:
         self.phase = "safety"
@@ -219,32 +219,36 @@ class Simulation:
         numbers = count()
         for producer in plan.producers:
             dress = partial(self.workforce.random_message_options, producer.topic)
-            self._client(f"p{next(numbers)}", partial(workload.produce, plan=producer, dress=dress))
+            self._start_client(f"p{next(numbers)}", partial(workload.produce, plan=producer, dress=dress))
         for thin in plan.thin:
-            self._start_stub_client(f"t{next(numbers)}", thin, call_anybody)
+            self._start_stub_client(f"t{next(numbers)}", thin, call_random_nodes)
         for position, thin in enumerate(plan.named, plan.seed):
-            self._start_stub_client(f"m{next(numbers)}", thin, call_under_ids if position % 3 else call_with_record_ids)
+            self._start_stub_client(
+                f"m{next(numbers)}", thin, send_with_message_ids if position % 3 else send_with_record_ids
+            )
         for published in plan.published:
-            self._client(f"x{next(numbers)}", partial(publish, plan=published, topics=plan.topics))
+            self._start_client(f"x{next(numbers)}", partial(publish, plan=published, topics=plan.topics))
         if plan.published:
             churn = partial(churn_bindings, topics=sorted(plan.topics), pause_ms=plan.election_ms / 5)
-            self._client("binder", churn, asks=True)
+            self._start_client("binder", churn, asks=True)
         consume = partial(workload.consume, max_bytes=400 if plan.seed % 2 else 100_000, pause_ms=plan.reader_pause_ms)
         for topic, partitions in sorted(plan.topics.items()):
             for partition in range(partitions) if plan.transactions is None else ():
                 for _ in range(plan.consumers if partition == 0 else min(1, plan.consumers)):
-                    self._client(f"c{next(numbers)}", partial(consume, topic=topic, partition=partition), asks=True)
-            self._client(f"b{next(numbers)}", partial(workload.ask_bounds, topic=topic), asks=True)
-        self.workforce.start(self._client)
+                    self._start_client(
+                        f"c{next(numbers)}", partial(consume, topic=topic, partition=partition), asks=True
+                    )
+            self._start_client(f"b{next(numbers)}", partial(workload.poll_offset_bounds, topic=topic), asks=True)
+        self.workforce.start(self._start_client)
         if self.compacting is not None:
-            self._client("k-writer", self.compacting.write)
-            self._client("k-reader", self.compacting.read, asks=True)
+            self._start_client("k-writer", self.compacting.write)
+            self._start_client("k-reader", self.compacting.read, asks=True)
         if plan.named:
             alter = partial(workload.alter_topics, topics=sorted(plan.topics), pause_ms=plan.election_ms)
-            self._client("alter", alter, asks=True)
+            self._start_client("alter", alter, asks=True)
         if plan.churn:
             for name in ("m0", "m1"):
-                self._client(name, partial(workload.churn_topics, pause_ms=plan.election_ms), asks=True)
+                self._start_client(name, partial(workload.churn_topics, pause_ms=plan.election_ms), asks=True)
         cluster.network.conditions.call_loss = plan.conditions.call_loss
         self.faults.schedule([step for step in plan.steps if step.kind not in MEMBER_KINDS])
         self.members.schedule([step for step in plan.steps if step.kind in MEMBER_KINDS])
@@ -262,7 +266,7 @@ class Simulation:
         progress = ProgressRun(self.cluster)
         progress.start()
         for _ in range(self.plan.frozen_graphs):
-            progress.freeze_random_graph()
+            progress.run_with_random_cuts()
         progress.finish()
 
     def _run_liveness_phase(self) -> None:
@@ -286,11 +290,13 @@ class Simulation:
             self._why_not_recovered,
             f"the cluster has not recovered {limit // 1000} ms after the faults were over",
         )
-        for process, asking in self._asking:
+        for process, asking in self._abandonable_clients:
             process.post(asking.cancel)  # a consumer waits for records until it is stopped
         longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
-        cluster.expect(longest, lambda: all(task.done() for task in self._running), "the clients did not finish")
-        self._rewrite()
+        cluster.expect(
+            longest, lambda: all(task.done() for task in self._running_client_tasks), "the clients did not finish"
+        )
+        self._write_to_every_partition()
         cluster.expect_well(limit, self._why_not_recovered, "the cluster has not recovered after the last write")
         if self.memberships is not None:
             self.memberships.end(limit + 20_000_000)
@@ -326,8 +332,8 @@ class Simulation:
                         f"{where}: last {raft.last_index} persisted {raft.persisted_index} commit {raft.commit_index}"
                     )
                 history = self.cluster.checker.histories.for_group(group_id)
-                is_lost = replica.end_chain == CHAIN_LOST  # Another replica may have got the entry back.
-                end = history.chains[raft.last_index] if is_lost else replica.end_chain, raft.last_index
+                is_lost = replica.end_chain_hash == CHAIN_LOST  # Another replica may have got the entry back.
+                end = history.chains[raft.last_index] if is_lost else replica.end_chain_hash, raft.last_index
                 if ends.setdefault(group_id, end) != end:
                     return f"{where} differs from another replica"
         if unwell := self.members.unrecovered_reason():
@@ -340,9 +346,9 @@ class Simulation:
         nodes = () if self.plan.segments is None else self.cluster.nodes.values()  # Only then is damage sought.
         return next((f"node {node.number} has not repaired its disk" for node in nodes if node.has_damage), "")
 
-    def _rewrite(self) -> None:
+    def _write_to_every_partition(self) -> None:
         process, client = self.cluster.client("last")
-        task = self._task(process, client, "last", 7)
+        task = self._create_client_task(process, client, "last", 7)
 
         async def write() -> None:
             async with client:
@@ -368,18 +374,18 @@ class Simulation:
         self.phase = "final read"
         cluster = self.cluster
         oracle = self.cluster.checker.oracle
-        final = Final(list(cluster.nodes.values()), oracle)
+        final = FinalState(list(cluster.nodes.values()), oracle)
         process, client = cluster.client("final")
 
         async def read() -> None:
             async with client:
                 for partition in self.plan.partitions if self.transacting is None else ():
-                    final.read[partition] = await workload.read_whole(client, *partition)
+                    final.read[partition] = await workload.read_whole_partition(client, *partition)
 
         # An injected write failure may have hit one of the last writes.
         cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the last clients")
         for node_core in cluster.node_cores:
-            node_core.keep_everything()  # the final read is checked as a whole
+            node_core.disable_log_cleanup()  # the final read is checked as a whole
         self.workforce.disable_retention()
         cluster.expect_well(
             60_000_000, self._why_not_recovered, "the cluster has not recovered before the final read"
@@ -392,7 +398,7 @@ class Simulation:
         # A change of settings may still have been in flight to a leader.
         cluster.expect_well(60_000_000, self._why_not_recovered, "the cluster has not recovered after the final read")
         self._read_logs(final)
-        self.workforce.complete(final)
+        self.workforce.add_final_states(final)
         cluster.checker.check_all_replicas()
         pending = [send for send in oracle.sends.values() if send.answer is Answer.PENDING]
         if pending:
@@ -400,7 +406,7 @@ class Simulation:
         for invariant in cluster.checker.invariants:
             invariant.check_final(final)
 
-    def _read_logs(self, final: Final) -> None:
+    def _read_logs(self, final: FinalState) -> None:
         """Read each replica's log, preceded by the entries that it has deleted, because checks need the whole log."""
         for node in final.nodes:
             topics = node.core.controller.image.topics
@@ -410,9 +416,9 @@ class Simulation:
                     history = self.cluster.checker.histories.for_group(replica.id)
                     start = replica.row.raft_start
                     last = replica.node.last_index
-                    with node.store.intact():
+                    with node.store.bypassing_faults():
                         stored = node.logs.read_entries(replica.generation, start, last, 1 << 40)
-                    stored = self.cluster.checker.originals(replica, stored)
+                    stored = self.cluster.checker.resolve_placeholders(replica, stored)
                     removed = [history.entry(LogIndex(index)) for index in range(1, start)]
                     final.logs.setdefault(key, []).append(removed + stored)
                     final.starts[key] = replica.machine.log_start_offset
@@ -426,9 +432,9 @@ class Simulation:
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
-    def _task(self, process: Process, client: Client, name: str, salt: int) -> Task:
-        oracle: Oracle = self.cluster.checker.oracle
-        task = Task(name, client, oracle, Random(f"work {name} {salt} {self.plan.seed}"))
+    def _create_client_task(self, process: Process, client: Client, name: str, salt: int) -> ClientTask:
+        oracle: OperationRecorder = self.cluster.checker.oracle
+        task = ClientTask(name, client, oracle, Random(f"work {name} {salt} {self.plan.seed}"))
         self._tasks.append((process, task))
         return task
 
@@ -437,18 +443,18 @@ class Simulation:
     ) -> None:
         process, client = self.cluster.client(name)
         channels = [SimChannel(self.cluster.network, process, NodeId(node)) for node in self.cluster.nodes]
-        task = self._task(process, client, name, 2)
-        self._running.append(self.cluster.spawn(process, call(task, plan, channels)))
+        task = self._create_client_task(process, client, name, 2)
+        self._running_client_tasks.append(self.cluster.spawn(process, call(task, plan, channels)))
 
-    def _client(self, name: str, work: Callable[[Task], Awaitable[None]], *, asks: bool = False) -> None:
+    def _start_client(self, name: str, work: Callable[[ClientTask], Awaitable[None]], *, asks: bool = False) -> None:
         process, client = self.cluster.client(name)
-        task = self._task(process, client, name, 1)
+        task = self._create_client_task(process, client, name, 1)
 
         async def whole() -> None:
             await workload.retry_until_done(client.__aenter__)
             await work(task)
 
         spawned = self.cluster.spawn(process, whole())
-        self._running.append(spawned)
+        self._running_client_tasks.append(spawned)
         if asks:
-            self._asking.append((process, spawned))
+            self._abandonable_clients.append((process, spawned))

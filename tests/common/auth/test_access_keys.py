@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.auth.access_keys import (
     READ_EVERY_S,
-    Seeds,
+    SeedFileCache,
     UnknownKey,
     derive_secret,
     new_key_id,
@@ -24,8 +24,8 @@ from raftmq.core.metadata.users import (
     KEYS_OF_USER_MAX,
     AccessKeyMade,
     UserEvent,
+    add_access_key,
     delete_user,
-    make_key,
     set_user,
     withdraw_key,
 )
@@ -45,7 +45,7 @@ class NodeWithKeys:
         self.image = MetadataImage()
         self.log: list[UserEvent] = []
         self.failures: list[tuple[str, str]] = []
-        self.node = Authenticator(lambda: self.image.users, "cluster", seeds=Seeds(self.file, lambda: self.now))
+        self.node = Authenticator(lambda: self.image.users, "cluster", seeds=SeedFileCache(self.file, lambda: self.now))
         self.node.note_failure = lambda *failure: self.failures.append(failure)
 
     def write(self, text: bytes) -> None:
@@ -61,11 +61,11 @@ class NodeWithKeys:
     async def add(self, user: str = "billing") -> tuple[str, str]:
         name, seed = await self.node.seeds.for_new_keys()
         key = AccessKeyMade(new_key_id(), user, name, 1)
-        self.apply(*make_key(self.image, key))
+        self.apply(*add_access_key(self.image, key))
         return key.key_id, derive_secret(seed, key.key_id, user)
 
     async def user(self, key_id: str, secret: str, address: str = HERE) -> str:
-        return (await self.node.by_access_key(key_id, address, secret.__eq__)).name
+        return (await self.node.authenticate_access_key(key_id, address, secret.__eq__)).name
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from raftmq.common.auth.acl_rules import (
     Rule,
     Rules,
     all_rules,
+    allowed_operations,
     operation_names,
-    rights,
     with_rules,
 )
 from raftmq.common.auth.permissions import DECISIONS_MAX, NAME_CHARACTERS, Permissions
@@ -60,7 +60,7 @@ def image_of(*rules: Rule) -> MetadataImage:
 def test_effective_acl_permissions_combine_prefix_wildcard_and_deny_rules(
     rules: tuple[Rule, ...], allowed: int
 ) -> None:
-    assert rights(rules_of(*rules), "billing", TOPIC, "orders") == allowed
+    assert allowed_operations(rules_of(*rules), "billing", TOPIC, "orders") == allowed
 
 
 def test_acl_rules_for_one_resource_are_merged_and_their_operations_can_be_removed_one_by_one() -> None:
@@ -139,7 +139,7 @@ def test_acl_rights_match_a_naive_model() -> None:
                 left |= operation
         if left and not any(rule.deny & DESCRIBE for rule in matching):
             left |= DESCRIBE
-        assert rights(rules, user, TOPIC, name) == left
+        assert allowed_operations(rules, user, TOPIC, name) == left
     assert all_rules(rules) == sorted((rule for rule in model.values() if rule.allow | rule.deny), key=lambda r: r.key)
 
 
@@ -154,30 +154,30 @@ def test_acl_check_needs_only_two_lookups_among_10000_prefix_rules() -> None:
             return super().get(*key)  # type: ignore[call-overload,no-any-return]
 
     object.__setattr__(rules["billing"], "by_name", Counting(rules["billing"].by_name))
-    assert rights(rules, "billing", TOPIC, "topic-00007.eu") == READ | DESCRIBE
+    assert allowed_operations(rules, "billing", TOPIC, "topic-00007.eu") == READ | DESCRIBE
     assert looked_at == 2
 
 
 def test_nodes_and_superusers_bypass_acls_and_anonymous_has_no_rights() -> None:
     permissions = Permissions(["admin"], lambda: rules_of(Rule("*", TOPIC, "*", READ)))
-    assert permissions.rights(NODE, TOPIC, "__groups") == ALL_OPERATIONS
-    assert permissions.rights(Caller.user("admin"), TOPIC, "__groups") == ALL_OPERATIONS
-    assert permissions.rights(ANONYMOUS, TOPIC, "orders") == 0
-    assert permissions.rights(Caller.user("billing"), TOPIC, "orders") == READ | DESCRIBE
-    assert permissions.rights(Caller.user("billing"), TOPIC, "__groups") == 0
+    assert permissions.allowed_operations(NODE, TOPIC, "__groups") == ALL_OPERATIONS
+    assert permissions.allowed_operations(Caller.user("admin"), TOPIC, "__groups") == ALL_OPERATIONS
+    assert permissions.allowed_operations(ANONYMOUS, TOPIC, "orders") == 0
+    assert permissions.allowed_operations(Caller.user("billing"), TOPIC, "orders") == READ | DESCRIBE
+    assert permissions.allowed_operations(Caller.user("billing"), TOPIC, "__groups") == 0
 
 
 def test_acl_decision_cache_is_bounded_and_cleared_when_rules_change() -> None:
     rules = rules_of(Rule("billing", TOPIC, "orders", READ))
     permissions = Permissions([], lambda: rules)
     billing = Caller.user("billing")
-    assert permissions.rights(billing, TOPIC, "orders") == READ | DESCRIBE
+    assert permissions.allowed_operations(billing, TOPIC, "orders") == READ | DESCRIBE
     rules = with_rules(rules, [Rule("billing", TOPIC, "orders", WRITE)])
-    assert permissions.rights(billing, TOPIC, "orders") == WRITE | DESCRIBE
+    assert permissions.allowed_operations(billing, TOPIC, "orders") == WRITE | DESCRIBE
     for number in range(DECISIONS_MAX + 10):
-        permissions.rights(billing, TOPIC, str(number))
+        permissions.allowed_operations(billing, TOPIC, str(number))
     assert len(permissions._decisions) <= DECISIONS_MAX
-    permissions.rights(billing, TOPIC, "x" * 10_000_000)
+    permissions.allowed_operations(billing, TOPIC, "x" * 10_000_000)
     assert max(len(name) for *_, name in permissions._decisions) == NAME_CHARACTERS
 
 

@@ -54,7 +54,7 @@ def test_audit_line_records_caller_address_method_and_outcome(tmp_path: Path, cl
 def test_failed_login_is_audited_with_its_address(tmp_path: Path, clock: Clock) -> None:
     """This holds whether or not the listener has set ``client_address``."""
     log = AuditLog(tmp_path, 1, now=clock)
-    log.login_failed("billing", "10.0.0.7")
+    log.log_failed_login("billing", "10.0.0.7")
     log.close()
     (line,) = lines(tmp_path)
     assert (line["resources"], line["address"]) == (["user billing"], "10.0.0.7")

@@ -182,8 +182,8 @@ async def test_repeated_basic_auth_password_is_hashed_only_once(
         await name(node, basic("billing:right"), is_encrypted=False)
     assert [await name(node, basic("billing:right")) for _ in range(3)] == ["billing"] * 3
     assert len(checks) == 1
-    assert "right" not in repr(node._known) + str(node._known.keys())
-    assert basic("billing:right") not in node._known
+    assert "right" not in repr(node._cached_logins) + str(node._cached_logins.keys())
+    assert basic("billing:right") not in node._cached_logins
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
         await name(node, basic("billing:right"))

@@ -11,12 +11,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
 from raftmq.common.auth.certificate_login import check_assertion, make_assertion
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.pem import Pems
 from raftmq.errors import Unauthenticated
 
 AUTHORITY = Authority.create("demo")
-PEMS = AUTHORITY.issue("billing", (), Use.CLIENT)
+PEMS = AUTHORITY.issue("billing", (), CertificateUsage.CLIENT)
 
 
 def test_certificate_login_returns_the_user_name_and_rejects_a_wrong_ca_or_challenge() -> None:
@@ -31,8 +31,8 @@ def test_certificate_login_returns_the_user_name_and_rejects_a_wrong_ca_or_chall
 
 
 def test_certificate_login_rejects_an_expired_certificate_or_wrong_key() -> None:
-    expired = AUTHORITY.issue("billing", (), Use.CLIENT, days=-0.01)
-    server = AUTHORITY.issue("billing", ("localhost",), Use.NODE)
+    expired = AUTHORITY.issue("billing", (), CertificateUsage.CLIENT, days=-0.01)
+    server = AUTHORITY.issue("billing", ("localhost",), CertificateUsage.NODE)
     thief = replace(PEMS, key=server.key)
     assert check_assertion(make_assertion(server, "c"), PEMS.roots, "c")[0] == "billing"
     for pems in (expired, thief):
@@ -68,7 +68,7 @@ def test_certificate_login_rejects_a_malformed_assertion(data: bytes) -> None:
 def test_certificate_signed_by_a_client_certificate_is_rejected() -> None:
     own = x509.load_pem_x509_certificate(PEMS.certificate)
     key = serialization.load_pem_private_key(PEMS.key, None)
-    forged = Authority(own, key).issue("admin", (), Use.CLIENT)  # type: ignore[arg-type]
+    forged = Authority(own, key).issue("admin", (), CertificateUsage.CLIENT)  # type: ignore[arg-type]
     chained = replace(forged, certificate=forged.certificate + PEMS.certificate)
     with pytest.raises(Unauthenticated, match="not signed by an authority that the cluster trusts"):
         check_assertion(make_assertion(chained, "c"), PEMS.roots, "c")

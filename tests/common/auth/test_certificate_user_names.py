@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.common.auth.principals import UNNAMED, AlternativeNameKind, Caller, caller_from_certificate
-from raftmq.common.tls import node_name
+from raftmq.common.tls import node_dns_name
 
 NAMES = (("DNS", "admin"), ("DNS", "second"), ("URI", "spiffe://shop/billing"), ("email", "ann@shop.example"))
 
@@ -37,4 +37,7 @@ def test_certificate_common_name_takes_precedence_over_sans_even_if_invalid(comm
 def test_broker_node_certificate_is_not_mapped_to_a_user_by_its_subject_alternative_names(
     kind: AlternativeNameKind,
 ) -> None:
-    assert caller_from_certificate({"subjectAltName": (*NAMES, ("DNS", node_name(1, "shop").upper()))}, kind) is UNNAMED
+    assert (
+        caller_from_certificate({"subjectAltName": (*NAMES, ("DNS", node_dns_name(1, "shop").upper()))}, kind)
+        is UNNAMED
+    )

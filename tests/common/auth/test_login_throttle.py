@@ -2,14 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.auth.login_throttle import GuessLimits, network_of
+from raftmq.common.auth.login_throttle import LoginThrottle, network_of
 from raftmq.errors import Overloaded
 
 
 class Guesses:
     def __init__(self) -> None:
         self.now = 0.0
-        self.limits = GuessLimits(lambda: self.now)
+        self.limits = LoginThrottle(lambda: self.now)
 
     def fail(self, user: str, address: str) -> bool:
         """Guess a password; whether it was looked at."""

@@ -98,7 +98,9 @@ def test_scram_accepts_the_doubled_nonce_of_librdkafka_before_2_6_1() -> None:
     server = ServerExchange("SCRAM-SHA-256", b"n,,n=billing,r=half")
     challenge = server.challenge(verifier)
     last = b"c=biws,r=half" + challenge.partition(b",")[0].removeprefix(b"r=")
-    client_key, _ = scram._keys("SCRAM-SHA-256", scram._salted_password("SCRAM-SHA-256", "right", verifier.salt, 4096))
+    client_key, _ = scram._derive_client_server_keys(
+        "SCRAM-SHA-256", scram._salted_password("SCRAM-SHA-256", "right", verifier.salt, 4096)
+    )
     auth_message = b",".join((b"n=billing,r=half", challenge, last))
     signature = scram._mac("SCRAM-SHA-256", verifier.stored_key, auth_message)
     proof = last + b",p=" + base64.b64encode(scram._xor(client_key, signature))

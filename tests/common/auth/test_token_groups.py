@@ -118,10 +118,13 @@ def test_roles_from_jwt_groups_add_to_a_users_acl_permissions_but_deny_rules_ove
     rules = with_rules({}, own)
     permissions = Permissions((), lambda: rules)
     always = Operation.CREATE | Operation.DESCRIBE
-    assert permissions.rights(member("shop"), Resource.TOPIC, "orders.eu") == always | Operation.READ | Operation.WRITE
-    assert permissions.rights(member(), Resource.TOPIC, "orders.eu") == always
-    assert permissions.rights(member("shop"), Resource.TOPIC, "invoices") == always
-    assert permissions.rights(member("shop", "platform"), Resource.TOPIC, "orders.secret") == 0
+    assert (
+        permissions.allowed_operations(member("shop"), Resource.TOPIC, "orders.eu")
+        == always | Operation.READ | Operation.WRITE
+    )
+    assert permissions.allowed_operations(member(), Resource.TOPIC, "orders.eu") == always
+    assert permissions.allowed_operations(member("shop"), Resource.TOPIC, "invoices") == always
+    assert permissions.allowed_operations(member("shop", "platform"), Resource.TOPIC, "orders.secret") == 0
 
 
 @pytest.mark.parametrize("names", [(), ("platform",)])
@@ -131,8 +134,8 @@ def test_every_kind_of_permission_check_grants_access_through_roles_from_jwt_gro
     assert [
         permissions.may_describe(caller, Resource.GROUP, "billing"),
         permissions.may_describe(caller, Resource.TOPIC, "__groups"),
-        permissions.may_with_any(caller, Resource.TOPIC, Operation.WRITE),
-        permissions.may_use(caller, VirtualHost("live")),
+        permissions.is_allowed_on_any(caller, Resource.TOPIC, Operation.WRITE),
+        permissions.may_use_vhost(caller, VirtualHost("live")),
         may_unbind_sources(DeleteExchangeRequest(name="events", force=True), caller, MetadataImage()),
     ] == [bool(names)] * 5
 

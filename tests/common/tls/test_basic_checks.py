@@ -8,14 +8,14 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from raftmq.common.tls.basic_checks import check_pair, parse_all
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.pem import CertificateError, Pems
 
 
 def test_client_tls_check_names_the_unusable_file(tmp_path: Path) -> None:
     authority = Authority.create("test")
     file = tmp_path / "client.pem"
-    own, other = (authority.issue(name, ["localhost"], Use.NODE) for name in ("own", "other"))
+    own, other = (authority.issue(name, ["localhost"], CertificateUsage.NODE) for name in ("own", "other"))
     encrypted = serialization.load_pem_private_key(own.key, None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"word")
     )

@@ -13,8 +13,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from raftmq.common.tls import Tls, node_name
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls import Tls, node_dns_name
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.certificate_watch import CertificateWatch
 from raftmq.common.tls.certificates import check_pair, parse
 from raftmq.common.tls.client import Credentials
@@ -35,10 +35,10 @@ def test_parsed_certificate_has_its_subject_usage_and_validity(authority: Author
     assert (found.subject, found.issuer, found.is_ca, found.can_serve, found.can_dial) == (
         "node 7", "tests", False, True, True,
     )  # fmt: skip
-    assert node_name(7, CLUSTER) in found.names
-    assert found.problem() == ""
-    assert "it expired on" in found.problem(found.not_after + dt.timedelta(minutes=1))
-    assert "it is not valid before" in found.problem(found.not_before - dt.timedelta(minutes=1))
+    assert node_dns_name(7, CLUSTER) in found.names
+    assert found.validity_problem() == ""
+    assert "it expired on" in found.validity_problem(found.not_after + dt.timedelta(minutes=1))
+    assert "it is not valid before" in found.validity_problem(found.not_before - dt.timedelta(minutes=1))
 
 
 def test_loading_a_ca_bundle_selects_the_certificate_that_matches_the_ca_private_key(
@@ -61,8 +61,8 @@ def _locked(key: bytes) -> bytes:
 
 
 def test_key_and_certificate_errors_name_the_file(authority: Authority) -> None:
-    good, other = (authority.issue("a", (), Use.CLIENT) for _ in range(2))
-    expired = authority.issue("a", (), Use.CLIENT, days=-0.01)
+    good, other = (authority.issue("a", (), CertificateUsage.CLIENT) for _ in range(2))
+    expired = authority.issue("a", (), CertificateUsage.CLIENT, days=-0.01)
     cases = {
         "does not match the certificate": Pems(b"", good.certificate, other.key),
         "encrypted with a passphrase": Pems(b"", good.certificate, _locked(good.key)),
@@ -86,7 +86,7 @@ def test_node_rejects_a_certificate_for_another_node_or_cluster(authority: Autho
 
 
 def test_a_node_cannot_use_a_clients_certificate(authority: Authority, tmp_path: Path) -> None:
-    files = write_node(tmp_path, authority.issue("node 1", (node_name(1, CLUSTER),), Use.CLIENT))
+    files = write_node(tmp_path, authority.issue("node 1", (node_dns_name(1, CLUSTER),), CertificateUsage.CLIENT))
     with pytest.raises(CertificateError, match="must be valid for both servers and clients"):
         read_files(files)
 
@@ -141,9 +141,9 @@ def test_certificate_reload_ignores_another_nodes_certificate(authority: Authori
 def test_client_tls_chain_includes_its_own_intermediate_ca_and_no_unrelated_ca(
     authority: Authority, tmp_path: Path
 ) -> None:
-    signed = authority.issue("intermediate", (), Use.NODE)
+    signed = authority.issue("intermediate", (), CertificateUsage.NODE)
     key = serialization.load_pem_private_key(signed.key, None)
-    own = Authority(x509.load_pem_x509_certificate(signed.certificate), key).issue("alice", (), Use.CLIENT)
+    own = Authority(x509.load_pem_x509_certificate(signed.certificate), key).issue("alice", (), CertificateUsage.CLIENT)
     others = authority.certificate + Authority.create("other").certificate + signed.certificate
     (tmp_path / "alice.pem").write_bytes(own.key + own.certificate + others)
     assert Credentials(tmp_path / "alice.pem").pems == Pems(others, own.certificate + signed.certificate, own.key)
@@ -154,7 +154,7 @@ def test_expiry_monitor_tracks_each_clients_longest_valid_certificate_and_ignore
 ) -> None:
     watch = CertificateWatch()
     for user, days in (("renewed", 2), ("renewed", 300), ("renewed", 3), ("expiring", 5), ("short-lived", 1)):
-        watch.note_pem(user, authority.issue(user, (), Use.CLIENT, days).certificate)
+        watch.note_pem(user, authority.issue(user, (), CertificateUsage.CLIENT, days).certificate)
     watch.note_pem("node 1", node_pems(authority, 1).certificate)
     days_left = {user: round((at_s - datetime.now(UTC).timestamp()) / 86_400) for user, at_s in watch.clients().items()}
     assert days_left == {"expiring": 5, "renewed": 300}

@@ -13,7 +13,7 @@ from grpc import aio
 
 from raftmq.client._net.connection import Address, NodeChannel
 from raftmq.common import rpc_methods
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import Unavailable, Unimplemented
 from raftmq.v1 import broker_pb2
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.extended
 @asynccontextmanager
 async def _node(authority: Authority, port: int = 0) -> AsyncIterator[int]:
     """Run a gRPC server without methods that accepts only this CA's clients."""
-    pems = authority.issue("a node", ("127.0.0.1",), Use.NODE)
+    pems = authority.issue("a node", ("127.0.0.1",), CertificateUsage.NODE)
     credentials = grpc.ssl_server_credentials([(pems.key, pems.certificate)], pems.roots, True)
     server = aio.server()
     port = server.add_secure_port(f"127.0.0.1:{port}", credentials)

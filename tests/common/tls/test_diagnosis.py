@@ -15,7 +15,7 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.diagnosis import find_tls_problem
 from raftmq.errors import TlsFailed, WrongPort
 
@@ -25,7 +25,7 @@ AUTHORITY = Authority.create("tests")
 
 
 def _serving(names: tuple[str, ...], days: float = 9) -> grpc.ServerCredentials:
-    pems = AUTHORITY.issue("a node", names, Use.NODE, days)
+    pems = AUTHORITY.issue("a node", names, CertificateUsage.NODE, days)
     return grpc.ssl_server_credentials([(pems.key, pems.certificate)])
 
 
@@ -65,7 +65,7 @@ async def test_connecting_to_an_http_or_kafka_port_raises_wrong_port(
     mine = None
     if tls:
         mine = write_client(tmp_path / "me.pem", AUTHORITY)
-        pair = AUTHORITY.issue("n", ("127.0.0.1",), Use.NODE)
+        pair = AUTHORITY.issue("n", ("127.0.0.1",), CertificateUsage.NODE)
         (tmp_path / "pair.pem").write_bytes(pair.key + pair.certificate)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(tmp_path / "pair.pem")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.core.consumer_groups.commands import Change, Changes, Join, encode, version_of
+from raftmq.core.consumer_groups.commands import Change, Changes, Join, encode, required_entry_version
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.state_machine import GroupsMachine, Result
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
@@ -38,7 +38,9 @@ class Log:
         """Apply all changes in one entry."""
         self.tick += 10
         command = Changes(tuple((group, change) for change in changes))
-        return self.machine.apply(entry(self.machine, encode(command), tick=self.tick, version=version_of(command)))
+        return self.machine.apply(
+            entry(self.machine, encode(command), tick=self.tick, version=required_entry_version(command))
+        )
 
     def do(self, change: Change, group: str = GROUP) -> list[RaftmqError | None]:
         """Apply one change, which must be accepted."""

@@ -13,7 +13,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
 
-from raftmq.core.consumer_groups.commands import Commit, ConfirmRevocation, Expire, Join, Leave
+from raftmq.core.consumer_groups.commands import Commit, ConfirmRevocation, ExpireMember, Join, Leave
 from raftmq.core.consumer_groups.types import Assignor, Position, TopicMetadata, TopicPartition
 from raftmq.errors import RaftmqError
 from tests.core.consumer_groups.build import Log, joining
@@ -121,7 +121,7 @@ class GroupAgainstModel(RuleBasedStateMachine):
         member = self.known[name]
         member.is_alive = False
         member.reads = set()
-        self.log.do(Leave(name) if leaves else Expire(name, "silent"))
+        self.log.do(Leave(name) if leaves else ExpireMember(name, "silent"))
 
     @rule()
     def start_over(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftmq.core.consumer_groups.commands import VOTE_VERSION, Changes, Join, Leave, version_of
+from raftmq.core.consumer_groups.commands import VOTE_VERSION, Changes, Join, Leave, required_entry_version
 from raftmq.core.consumer_groups.types import Assignor
 from tests.core.consumer_groups.build import GROUP, Log, joining
 from tests.states import restarted
@@ -42,4 +42,4 @@ def test_consumer_group_keeps_the_assignor_of_old_release_members_if_a_new_membe
 
 
 def test_group_join_with_a_preferred_assignor_is_encoded_with_a_newer_command_version() -> None:
-    assert version_of(Changes(((GROUP, voting("a", STICKY)),))) == VOTE_VERSION
+    assert required_entry_version(Changes(((GROUP, voting("a", STICKY)),))) == VOTE_VERSION

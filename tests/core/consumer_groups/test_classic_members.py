@@ -6,9 +6,9 @@ from raftmq.core.consumer_groups.commands import (
     DeleteGroup,
     Leave,
     MarkEmpty,
-    SetClassic,
+    SetClassicMembers,
     SetOffsets,
-    classic_from_proto,
+    classic_members_from_proto,
 )
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, StaleMember, UnknownMember
@@ -18,9 +18,9 @@ from tests.states import state_of
 from tests.support.consumer_groups.groups_machine import commit
 
 
-def generation(number: int, *names: str) -> SetClassic:
+def generation(number: int, *names: str) -> SetClassicMembers:
     members = [groups_pb2.ClassicMember(member_id=name) for name in names]
-    return SetClassic(classic_from_proto(groups_pb2.ClassicGroup(generation=number, members=members)))
+    return SetClassicMembers(classic_members_from_proto(groups_pb2.ClassicGroup(generation=number, members=members)))
 
 
 def test_classic_kafka_group_member_can_commit_any_offset_only_in_the_current_generation():
@@ -42,7 +42,7 @@ def test_group_rejects_a_mix_of_classic_and_native_members():
     for change in (SetOffsets(()), DeleteGroup(), MarkEmpty()):
         assert isinstance(log.refused(change), GroupNotEmpty)
     log.do(commit("a", 1, 0, 1))
-    log.do(SetClassic(None))
+    log.do(SetClassicMembers(None))
     log.do(joining("g"))
     assert isinstance(log.refused(generation(2, "a")), GroupNotEmpty)
     log.do(Leave("g"))
@@ -56,5 +56,5 @@ def test_classic_members_survive_a_coordinator_restart():
     restarted.machine.restore(log.machine.all_rows())
     assert restarted.group.classic == log.group.classic
     assert state_of(restarted.machine) == state_of(log.machine)
-    log.do(SetClassic(None))
+    log.do(SetClassicMembers(None))
     assert log.machine.groups == {}, "nothing is left of it"

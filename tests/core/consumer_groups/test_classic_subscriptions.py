@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from raftmq.core.consumer_groups.classic_subscriptions import subscribes
+from raftmq.core.consumer_groups.classic_subscriptions import has_subscriber
 from raftmq.core.consumer_groups.types import ClassicMembers
 from raftmq.internal.v1 import groups_pb2
 
@@ -37,4 +37,4 @@ def reading(*topics: str) -> bytes:
 def test_kafka_member_with_unparsable_subscription_bytes_counts_as_subscribed_to_the_topic(
     metadata: list[bytes], is_read: bool
 ) -> None:
-    assert subscribes(members(*metadata), "orders") is is_read
+    assert has_subscriber(members(*metadata), "orders") is is_read

@@ -32,7 +32,7 @@ KEY = TopicPartition(7, 1)
 FACTS = (TopicMetadata("t", 7, 2, (frozenset("ab"), frozenset("a"))), TopicMetadata("u", 8, 1))
 MEMBER = Member("m", ("t", "u"), 10, 20, 0, "i", "c", "a")
 OFFSETS = ((KEY, Position(5, "x", 3)), (TopicPartition(8, 0), Position(6)))
-CLASSIC = commands.classic_from_proto(
+CLASSIC = commands.classic_members_from_proto(
     groups_pb2.ClassicGroup(generation=3, members=[groups_pb2.ClassicMember(member_id="m", assignment=b"a")])
 )
 
@@ -46,7 +46,7 @@ CLASSIC = commands.classic_from_proto(
         ),
         (commands.Join(MEMBER, None, ()), "1a1d0a1b0a016712160a016d1201691a01632201612a01742a0175380a4014"),
         (commands.Leave("m"), "1a0a0a080a01671a030a016d"),
-        (commands.Expire("m", "why"), "1a0f0a0d0a016722080a016d1203776879"),
+        (commands.ExpireMember("m", "why"), "1a0f0a0d0a016722080a016d1203776879"),
         (commands.ConfirmRevocation("m", 4, (KEY,)), "1a120a100a01672a0b0a016d10041a0408071001"),
         (
             commands.Commit("m", 4, OFFSETS),
@@ -64,8 +64,8 @@ CLASSIC = commands.classic_from_proto(
         (commands.DeleteOffsets((KEY,)), "1a0d0a0b0a01674a060a0408071001"),
         (commands.DeleteOffsets((KEY,), 5), "1a0f0a0d0a01674a080a04080710011005"),
         (commands.DeleteGroup(), "1a070a050a01675200"),
-        (commands.SetClassic(CLASSIC), "1a110a0f0a01676a0a08032a060a016d420161"),
-        (commands.SetClassic(None), "1a070a050a01676a00"),
+        (commands.SetClassicMembers(CLASSIC), "1a110a0f0a01676a0a08032a060a016d420161"),
+        (commands.SetClassicMembers(None), "1a070a050a01676a00"),
         (commands.MarkEmpty(), "1a070a050a01675a00"),
         (commands.ExpireGroup(11, 12), "1a0b0a090a01676204080b100c"),
         (
@@ -83,7 +83,7 @@ def test_consumer_group_raft_commands_encode_to_and_decode_from_golden_bytes(
 ) -> None:
     command = commands.Changes((("g", change),))
     assert commands.encode(command).hex() == body
-    assert commands.decode(bytes.fromhex(body), commands.version_of(command)) == command
+    assert commands.decode(bytes.fromhex(body), commands.required_entry_version(command)) == command
 
 
 def test_group_join_with_the_range_assignor_round_trips_at_command_version_8() -> None:

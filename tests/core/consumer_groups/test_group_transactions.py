@@ -15,16 +15,16 @@ from raftmq.core.consumer_groups.commands import (
     DeleteGroup,
     DeleteOffsets,
     EndTransaction,
-    Expire,
     ExpireGroup,
+    ExpireMember,
     Leave,
     MarkEmpty,
     SetOffsets,
     TopicsChanged,
-    version_of,
+    required_entry_version,
 )
 from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS
-from raftmq.core.consumer_groups.retention_offsets import Consumers, consumers_of
+from raftmq.core.consumer_groups.retention_offsets import ConsumerProgress, progress_by_partition
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
 from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import (
@@ -84,7 +84,7 @@ def test_offset_commit_after_the_transaction_ended_is_fenced() -> None:
     log.do(end(2, 8, commit=False), group="new")
     assert isinstance(log.refused(commit(2, 7, (0, 10)), group="new"), FencedProducer)
     with pytest.raises(FencedProducer):
-        log.machine.expect_possible("new", commit(2, 7, (0, 10)))
+        log.machine.validate_change("new", commit(2, 7, (0, 10)))
     assert "new" not in log.machine.groups
 
 
@@ -117,7 +117,7 @@ def test_transactional_offsets_need_membership_when_sent_but_apply_after_the_mem
     assert isinstance(outsider, StaleMember)
     assert not log.group.pending
     log.do(commit(1, 3, (0, 9), member="a", generation=1))
-    log.do(Expire("a", "silent"))
+    log.do(ExpireMember("a", "silent"))
     log.do(joining("b"))
     log.do(end(1, 4))
     assert committed(log) == {0: 9}
@@ -154,7 +154,7 @@ def test_group_cannot_be_deleted_or_expired_during_an_open_transaction() -> None
     for change in (DeleteGroup(), ExpireGroup(since, log.tick)):
         assert isinstance(log.refused(change), NotReady)
         with pytest.raises(NotReady):
-            log.machine.expect_possible(GROUP, change)
+            log.machine.validate_change(GROUP, change)
     log.do(end(1, 4, commit=False))
     assert GROUP not in log.machine.groups, "nothing is left of it"
 
@@ -195,12 +195,12 @@ def test_uncommitted_transactional_offset_holds_back_retention_if_it_is_the_grou
     log = Log()
     groups = log.machine.groups.values
     log.do(commit(1, 3, (0, 9)))
-    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(9, False, GROUP)}
+    assert progress_by_partition(groups(), {ORDERS.topic_id}) == {key(0): ConsumerProgress(9, False, GROUP)}
     log.do(commit(2, 3, (0, 4)))
     log.do(commit(0, 0, (0, 3)))
-    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(3, False, GROUP)}
+    assert progress_by_partition(groups(), {ORDERS.topic_id}) == {key(0): ConsumerProgress(3, False, GROUP)}
     log.do(replace(commit(2, 3, (0, 1)), rewind=True))
-    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(1, False, GROUP)}
+    assert progress_by_partition(groups(), {ORDERS.topic_id}) == {key(0): ConsumerProgress(1, False, GROUP)}
 
 
 def test_group_offset_limit_includes_pending_transactional_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,10 +217,10 @@ def test_group_coordinator_expires_an_idle_producer_unless_it_has_pending_transa
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(end(2, 4))
-    log.machine.take_rows()
+    log.machine.take_changed_rows()
     log.tick += EXPIRY_MS
     log.do(joining("a"), group="other")
-    forgotten = [row for row in log.machine.take_rows() if row[0] is StateKind.PENDING_OFFSETS]
+    forgotten = [row for row in log.machine.take_changed_rows() if row[0] is StateKind.PENDING_OFFSETS]
     assert [value for *_, value in forgotten] == [None]
     log.do(end(1, 4))
     assert committed(log) == {0: 9}
@@ -230,9 +230,9 @@ def test_group_coordinator_expires_an_idle_producer_unless_it_has_pending_transa
 
 
 def test_consumer_group_raft_commands_use_a_newer_format_version_only_if_transactional() -> None:
-    assert version_of(Changes((("g", commit(0, 0, (0, 1))),))) == 1
-    assert version_of(Changes((("g", commit(0, 0, (0, 1))), ("h", commit(1, 0, (0, 1)))))) == 6
-    assert version_of(Changes((("g", end(1, 1)),))) == 6
+    assert required_entry_version(Changes((("g", commit(0, 0, (0, 1))),))) == 1
+    assert required_entry_version(Changes((("g", commit(0, 0, (0, 1))), ("h", commit(1, 0, (0, 1)))))) == 6
+    assert required_entry_version(Changes((("g", end(1, 1)),))) == 6
 
 
 class Model:
@@ -296,7 +296,7 @@ class Model:
             (self.open[change.producer_id] if change.producer_id else self.counting)[at.partition] = position.offset
 
     def _store(self) -> None:
-        for kind, at, value in self.log.machine.take_rows():
+        for kind, at, value in self.log.machine.take_changed_rows():
             if value is None:
                 self.stored.pop((kind, at), None)
             else:

@@ -6,10 +6,10 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.core.consumer_groups import commands
-from raftmq.core.consumer_groups.commands import Changes, Commit, Trim
+from raftmq.core.consumer_groups.commands import Changes, Commit, TrimRaftLog
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position
-from raftmq.node.partition.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_draft
+from raftmq.node.partition.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_proposal
 from raftmq.node.replica.log import Extents
 from tests.core.consumer_groups.build import GROUP, key
 from tests.node.coordinator.fakes import entry
@@ -36,8 +36,8 @@ def test_consumer_group_raft_log_size_stays_bounded_under_continuous_offset_comm
             held_bytes_max=0,
         )
         if command is not None:
-            draft = trim_draft(machine, command, (number, made.wall_ms))
-            assert isinstance(commands.decode(draft.inline, draft.version), Trim)
+            draft = trim_proposal(machine, command, (number, made.wall_ms))
+            assert isinstance(commands.decode(draft.inline, draft.version), TrimRaftLog)
             machine.apply(entry(machine, draft.inline, tick=number))
             extents.drop_below(machine.raft_start)
         largest = max(largest, extents.size)

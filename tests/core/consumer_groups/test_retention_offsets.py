@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.commands import Commit, DeleteGroup
-from raftmq.core.consumer_groups.retention_offsets import LEFT, NOBODY, Consumers, consumers_of, merge_progress
+from raftmq.core.consumer_groups.retention_offsets import (
+    LEFT,
+    NOBODY,
+    ConsumerProgress,
+    merge_progress,
+    progress_by_partition,
+)
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from tests.core.consumer_groups.build import ORDERS, Log, joining, key
 
@@ -20,19 +26,19 @@ def test_retention_tracks_each_partitions_slowest_consumer_group_and_flags_group
     log.do(committed((key(0), 5), (key(1), 9), (key(0, OTHER), 1)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
     groups = log.machine.groups.values()
-    assert consumers_of(groups, {ORDERS.topic_id}) == {
-        key(0): Consumers(3, False, "slow"),
-        key(1): Consumers(9, False, "fast"),
+    assert progress_by_partition(groups, {ORDERS.topic_id}) == {
+        key(0): ConsumerProgress(3, False, "slow"),
+        key(1): ConsumerProgress(9, False, "fast"),
     }
     log.do(joining("m"), group="slow")
-    assert consumers_of(groups, {ORDERS.topic_id}) == {
-        key(0): Consumers(3, False, "slow"),
-        key(1): Consumers(9, True, "fast"),
-        key(2): Consumers(None, True),
-        key(3): Consumers(None, True),
+    assert progress_by_partition(groups, {ORDERS.topic_id}) == {
+        key(0): ConsumerProgress(3, False, "slow"),
+        key(1): ConsumerProgress(9, True, "fast"),
+        key(2): ConsumerProgress(None, True),
+        key(3): ConsumerProgress(None, True),
     }
-    assert consumers_of(groups, {OTHER}) == {key(0, OTHER): Consumers(1, False, "fast")}
-    assert consumers_of(groups, set()) == {}
+    assert progress_by_partition(groups, {OTHER}) == {key(0, OTHER): ConsumerProgress(1, False, "fast")}
+    assert progress_by_partition(groups, set()) == {}
 
 
 def test_group_that_unsubscribed_from_a_topic_holds_back_retention_but_is_not_listed_as_slowest() -> None:
@@ -40,12 +46,12 @@ def test_group_that_unsubscribed_from_a_topic_holds_back_retention_but_is_not_li
     log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
     log.do(committed((key(1, OTHER), 7)), group="slow")
     names = {ORDERS.topic_id: ORDERS.name, OTHER: "other"}
-    before = consumers_of(log.machine.groups.values(), names, names)
-    assert before[key(0, OTHER)] == Consumers(3, False, "left"), "it may come back: it has no members"
+    before = progress_by_partition(log.machine.groups.values(), names, names)
+    assert before[key(0, OTHER)] == ConsumerProgress(3, False, "left"), "it may come back: it has no members"
     log.do(joining("m"), group="left")
-    found = consumers_of(log.machine.groups.values(), names, names)
-    assert found[key(0, OTHER)] == Consumers(3, slowest=LEFT)
-    assert found[key(1, OTHER)] == Consumers(3, False, "slow", Offset(7))
+    found = progress_by_partition(log.machine.groups.values(), names, names)
+    assert found[key(0, OTHER)] == ConsumerProgress(3, slowest=LEFT)
+    assert found[key(1, OTHER)] == ConsumerProgress(3, False, "slow", Offset(7))
 
 
 def test_deleted_group_does_not_hold_back_retention() -> None:
@@ -53,11 +59,19 @@ def test_deleted_group_does_not_hold_back_retention() -> None:
     log.do(committed((key(0), 5)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
     log.do(DeleteGroup(), group="slow")
-    assert consumers_of(log.machine.groups.values(), {ORDERS.topic_id}) == {key(0): Consumers(5, False, "fast")}
+    assert progress_by_partition(log.machine.groups.values(), {ORDERS.topic_id}) == {
+        key(0): ConsumerProgress(5, False, "fast")
+    }
 
 
 def test_retention_merges_group_offsets_from_two_coordinators_by_keeping_the_lower_one() -> None:
     assert merge_progress(NOBODY, NOBODY) == NOBODY
-    assert merge_progress(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
-    assert merge_progress(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")
-    assert merge_progress(Consumers(4, False, "b"), Consumers(4, False, "a")) == Consumers(4, False, "b")
+    assert merge_progress(ConsumerProgress(4, False, "a"), ConsumerProgress(None, True)) == ConsumerProgress(
+        4, True, "a"
+    )
+    assert merge_progress(ConsumerProgress(4, True, "a"), ConsumerProgress(2, False, "b")) == ConsumerProgress(
+        2, True, "b"
+    )
+    assert merge_progress(ConsumerProgress(4, False, "b"), ConsumerProgress(4, False, "a")) == ConsumerProgress(
+        4, False, "b"
+    )

@@ -13,11 +13,11 @@ from raftmq.core.consumer_groups.commands import (
     ConfirmRevocation,
     DeleteGroup,
     DeleteOffsets,
-    Expire,
+    ExpireMember,
     Leave,
     SetOffsets,
     TopicsChanged,
-    Trim,
+    TrimRaftLog,
 )
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position, TopicMetadata
@@ -77,7 +77,7 @@ def test_expired_member_loses_its_partitions_and_cannot_commit() -> None:
     log = Log()
     log.do(joining("a"))
     log.do(joining("b"))
-    log.do(Expire("a", "not heard"))
+    log.do(ExpireMember("a", "not heard"))
     assert log.assigned("b") == {0, 1, 2, 3}
     assert isinstance(log.refused(commit("a", 2, 0, 5)), UnknownMember)
     assert isinstance(log.refused(ConfirmRevocation("a", 2, (key(0),))), UnknownMember)
@@ -230,7 +230,7 @@ def test_subscription_and_metadata_limits_are_checked_before_proposing(monkeypat
     bills = TopicMetadata("bills", 8, 1)
     log = Log()
     log.do(joining("a", ORDERS, bills))
-    expect = log.machine.expect_possible
+    expect = log.machine.validate_change
     expect(GROUP, joining("b"))
     expect(GROUP, joining("a"))
     with pytest.raises(PreconditionFailed) as refused:
@@ -260,10 +260,10 @@ def test_consumer_group_state_is_restored_exactly_from_its_incremental_snapshot(
     log.do(joining("b"))
     log.do(commit("a", 2, 2, 10))
     log.do(commit("", 0, 0, 7), group="other")
-    stored = {(kind, at): value for kind, at, value in log.machine.take_rows() if value is not None}
+    stored = {(kind, at): value for kind, at, value in log.machine.take_changed_rows() if value is not None}
     log.do(ConfirmRevocation("a", 2, (key(2),)))
     log.do(DeleteGroup(), group="other")
-    for kind, at, value in log.machine.take_rows():
+    for kind, at, value in log.machine.take_changed_rows():
         if value is None:
             del stored[kind, at]
         else:
@@ -271,7 +271,7 @@ def test_consumer_group_state_is_restored_exactly_from_its_incremental_snapshot(
     rows = [(kind, at, value) for (kind, at), value in sorted(stored.items())]
     assert rows == log.machine.all_rows()
     again = states.restarted(log.machine, rows)
-    assert again.take_rows() == []
+    assert again.take_changed_rows() == []
     other = Log(again)
     other.tick = log.tick
     for one in (log, other):
@@ -299,9 +299,9 @@ def test_truncating_the_consumer_group_raft_log_never_moves_its_start_index_back
     log = Log()
     log.do(joining("a"))
     machine = log.machine
-    machine.apply(entry(machine, commands.encode(Trim(LogIndex(2))), tick=log.tick))
+    machine.apply(entry(machine, commands.encode(TrimRaftLog(LogIndex(2))), tick=log.tick))
     assert machine.raft_start == 2
-    machine.apply(entry(machine, commands.encode(Trim(LogIndex(1))), tick=log.tick))
+    machine.apply(entry(machine, commands.encode(TrimRaftLog(LogIndex(1))), tick=log.tick))
     assert machine.raft_start == 2, "never back"
 
 
@@ -317,6 +317,6 @@ def test_undecodable_consumer_group_raft_entry_raises_and_leaves_the_state_uncha
         log.machine.apply(entry(log.machine, body, tick=log.tick))
     with pytest.raises(PoisonEntry, match=f"a command of version {UNKNOWN_VERSION}, but this node supports only"):
         log.machine.apply(
-            entry(log.machine, commands.encode(Trim(LogIndex(1))), tick=log.tick, version=UNKNOWN_VERSION)
+            entry(log.machine, commands.encode(TrimRaftLog(LogIndex(1))), tick=log.tick, version=UNKNOWN_VERSION)
         )
     assert log.machine.all_rows() == before

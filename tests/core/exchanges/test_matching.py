@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.core.exchanges import matching
-from raftmq.core.exchanges.matching import Matcher, words_of
+from raftmq.core.exchanges.matching import Matcher, split_routing_key
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 
 pytestmark = pytest.mark.extended
@@ -25,7 +25,7 @@ def naive(kind: ExchangeKind, binding: Binding, key: str, headers: Pairs) -> boo
         case ExchangeKind.FANOUT:
             return True
         case ExchangeKind.TOPIC:
-            return naive_pattern(list(words_of(binding.routing_key)), list(words_of(key)))
+            return naive_pattern(list(split_routing_key(binding.routing_key)), list(split_routing_key(key)))
         case ExchangeKind.HEADERS:
             found = [
                 any(name == wanted and (value == b"" or value == given) for wanted, given in headers)
@@ -137,7 +137,9 @@ def test_headers_exchange_checks_only_bindings_that_name_a_present_header(
     shared = ("kind", b"order")
     bindings = [Binding(topic=f"t{number}", headers=(shared, ("shop", b"%d" % number))) for number in range(5_000)]
     tested = []
-    has = matching._has
-    monkeypatch.setattr(matching, "_has", lambda given, binding: tested.append(binding) or has(given, binding))
+    has = matching._matches_headers
+    monkeypatch.setattr(
+        matching, "_matches_headers", lambda given, binding: tested.append(binding) or has(given, binding)
+    )
     assert fitting(ExchangeKind.HEADERS, bindings, "", [shared, ("shop", b"77")]) == ["t77"]
     assert len(tested) <= 2

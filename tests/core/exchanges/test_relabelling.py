@@ -17,8 +17,8 @@ from raftmq.core.metadata.exchanges import (
     ExchangeDeclared,
     ExchangeKind,
     ExchangeRelabelled,
-    rebind,
     relabel_exchange,
+    replace_binding,
 )
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownBinding
@@ -42,11 +42,11 @@ def test_exchange_metadata_compare_and_set_is_idempotent_and_rejects_a_stale_old
 
 
 def test_binding_replacement_is_idempotent_and_fails_if_the_old_binding_was_replaced_differently() -> None:
-    image = after(IMAGE, rebind(IMAGE, "e", OLD, NEW))
+    image = after(IMAGE, replace_binding(IMAGE, "e", OLD, NEW))
     assert (list(image.exchanges["e"].bindings), image.binding_count) == ([NEW], 1)
-    assert rebind(image, "e", OLD, NEW) == rebind(image, "e", NEW, NEW) == []
+    assert replace_binding(image, "e", OLD, NEW) == replace_binding(image, "e", NEW, NEW) == []
     with pytest.raises(UnknownBinding):
-        rebind(image, "e", OLD, THIRD)
+        replace_binding(image, "e", OLD, THIRD)
 
 
 def test_sns_metadata_on_an_exchange_is_exempt_from_the_size_limit_and_needs_cluster_version_12() -> None:

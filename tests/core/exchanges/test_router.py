@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.core.exchanges import Router, Step
+from raftmq.core.exchanges import RouteHop, Router
 from raftmq.core.exchanges.matching import Matcher
 from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeKind, ExchangeRecord
 from raftmq.errors import PreconditionFailed, UnknownExchange
@@ -53,9 +53,9 @@ def test_routing_terminates_on_a_cycle_of_exchanges() -> None:
 def test_alternate_exchange_is_used_when_no_binding_matches() -> None:
     lost = to_topic("lost")
     found = router(exchange("in", to_topic("t", "k"), kind=DIRECT, alternate="spare"), exchange("spare", lost))
-    assert found.route("in", "k").steps == (Step("in", (to_topic("t", "k"),)),)
+    assert found.route("in", "k").steps == (RouteHop("in", (to_topic("t", "k"),)),)
     assert found.route("in", "other").topics == ("lost",)
-    assert found.route("in", "other").steps == (Step("in", (), "spare"), Step("spare", (lost,)))
+    assert found.route("in", "other").steps == (RouteHop("in", (), "spare"), RouteHop("spare", (lost,)))
 
 
 def test_alternate_exchange_is_not_used_if_a_bound_exchange_matches_but_routes_nowhere() -> None:

@@ -111,6 +111,6 @@ def test_node_decommission_limits_concurrent_moves_of_large_and_small_replicas_s
     size = dict.fromkeys(groups[: 60 - unknown], SMALL_REPLICA_BYTES) | dict.fromkeys(groups[:small], 1000)
     begun = cluster_operations.next_moves(image, draining(image), size)
     image = replayed(image, begun)
-    are_small = [partition.group in groups[:small] for partition in image.moves_of(draining(image).id)]
+    are_small = [partition.group in groups[:small] for partition in image.moving_partitions(draining(image).id)]
     assert (are_small.count(False), are_small.count(True)) == (MOVES_AT_ONCE, min(small, SMALL_MOVES_AT_ONCE))
     assert not cluster_operations.next_moves(image, draining(image), size)

@@ -21,7 +21,7 @@ from raftmq.core.metadata.events import (
     TopicCreated,
 )
 from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeDeleted, ExchangeKind
-from raftmq.core.metadata.feature_gates import Hold, VersionStatus
+from raftmq.core.metadata.feature_gates import UpgradeHold, VersionStatus
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.core.metadata.quota import ClientQuotaDeleted
@@ -120,8 +120,8 @@ def test_new_cluster_adopts_the_highest_cluster_version_its_nodes_support_withou
 
 def test_cluster_version_is_not_raised_after_an_upgrade_until_the_downgrade_window_ends() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
-    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, 0) == UpgradeHold(6, WEEK)
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == UpgradeHold(6, 1)
     assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK) is None
     half = nodes(6, 5).replay(ClusterVersionRaised(5))
     assert feature_gates.upgrade_hold(half, MEMBERS, WINDOWS, 0) is None
@@ -129,11 +129,11 @@ def test_cluster_version_is_not_raised_after_an_upgrade_until_the_downgrade_wind
 
 def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == UpgradeHold(
         6, None, held_by=(NodeId(1),)
     )
     down = upgraded.replay(NodeFenced(NodeId(2)))
-    assert feature_gates.upgrade_hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
+    assert feature_gates.upgrade_hold(down, MEMBERS, WINDOWS, 9 * WEEK) == UpgradeHold(6, None, away=(NodeId(2),))
 
 
 def test_feature_of_a_newer_cluster_version_is_rejected_while_a_downgrade_is_still_allowed() -> None:

@@ -61,7 +61,7 @@ def drained(image: MetadataImage, node: int) -> MetadataImage:
     while moves := cluster_operations.next_moves(image, image.operations[number]):
         image = replayed(image, moves)
         expect_apart(image)
-        for partition in image.moves_of(number):
+        for partition in image.moving_partitions(number):
             image = replayed(image, cluster_operations.complete_move(image, partition.group))
     assert not cluster_operations.partitions_left_to_move(image, image.operations[number])
     return replayed(image, cluster_operations.end_operation(image, number, 0))

@@ -16,12 +16,12 @@ from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching_policies, set_policy
 from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
-from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, updates
+from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, policy_update_events
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.broker.security import destructive_requests
-from raftmq.protocols.amqp.declarations import Declaration, group_settings
+from raftmq.protocols.amqp.declarations import Declaration, to_queue_group_settings
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, queue_pb2
 from tests.support.metadata.decisions import replayed
@@ -89,11 +89,11 @@ def test_policy_gives_the_same_settings_as_the_merged_queue_arguments() -> None:
     for own, given, kind in (*product(lengths, lengths, ({}, QUORUM)), *product(others, others, [QUORUM])):
         arguments = {f"x-{key}": value for key, value in own.items()} | kind
         settings = effective_settings(
-            "q", group_settings(Declaration("q", arguments=arguments), DEFAULT_VHOST), given, arguments
+            "q", to_queue_group_settings(Declaration("q", arguments=arguments), DEFAULT_VHOST), given, arguments
         )
         merged = Declaration("q", arguments=effective_arguments(arguments, given))
         check_settings(settings)
-        expected = group_settings(merged, DEFAULT_VHOST)
+        expected = to_queue_group_settings(merged, DEFAULT_VHOST)
         assert replace(settings, at_end=expected.at_end) == expected, (own, given, kind)
         assert settings.at_end in ("park", expected.at_end)
 
@@ -104,7 +104,7 @@ def test_policy_gives_the_same_settings_as_the_merged_queue_arguments() -> None:
 def test_max_length_0_policy_with_reject_publish_blocks_publishers_and_sets_no_message_ttl(
     own: dict[str, Any], given: dict[str, Any]
 ) -> None:
-    before = group_settings(Declaration("q", arguments=own))
+    before = to_queue_group_settings(Declaration("q", arguments=own))
     settings = effective_settings("q", before, {"max-length": 0, **given}, own)
     assert (settings.message_ttl_ms, settings.depth.holds_back) == (0, True)
 
@@ -125,12 +125,12 @@ def test_idle_queue_expiry_policy_is_ignored_if_the_queue_retains_messages_for_a
     image = queue_under(policy("idle", "", {"expires": 5}))
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
-    assert replayed(image, updates(image, ["q"])).topics["q"].unused_ms == 0
+    assert replayed(image, policy_update_events(image, ["q"])).topics["q"].unused_ms == 0
 
 
 def test_queue_policy_applies_to_a_mirror_topic_only_after_the_mirror_is_promoted() -> None:
     image = queue_under(policy("short", "", {"message-ttl": 5})).replay(MirrorSourceSet(1, "source"))
-    image = replayed(image, updates(image, ["q"]))
+    image = replayed(image, policy_update_events(image, ["q"]))
     assert image.topics["q"].policy is None
     promotion = MirrorSourceSet(1, "")
     promoted = image.replay(promotion)
@@ -144,7 +144,7 @@ def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> Metad
         TopicAltered(1, TopicSettings(amqp_settings=label)),
         QueueGroupSet(1, 1, "amqp", QueueSettings(retention="delete_on_ack")),
     )
-    return replayed(image, updates(image, ["q"]))
+    return replayed(image, policy_update_events(image, ["q"]))
 
 
 def test_queue_policy_is_not_applied_if_it_matches_only_the_stored_amqp_name_and_not_the_topic_name() -> None:
@@ -196,7 +196,7 @@ def test_at_the_queue_policy_limit_a_new_policy_is_rejected_but_replacing_one_is
 
 def test_queue_policy_metadata_events_require_the_cluster_version_that_added_policies() -> None:
     given = policy("ttl", "", {"message-ttl": 5})
-    events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
+    events = [given, *policy_update_events(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
     assert [feature_gates.required_version(event) for event in events] == [feature_gates.POLICIES] * 4
 
 

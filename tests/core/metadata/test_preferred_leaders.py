@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import BootCount, GroupId, NodeId, PartitionId, ReplicaId, StoreId
 from raftmq.core.metadata.events import NodeFenced, NodeRegistered, PartitionAssigned, TopicCreated
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.placement import Transfer, plan_transfers
+from raftmq.core.metadata.placement import LeadershipTransfer, plan_transfers
 from raftmq.settings import TopicSettings
 
 G1 = GroupId(1)
@@ -42,8 +42,8 @@ def cluster() -> MetadataImage:
 IMAGE = cluster()
 SKEWED = {G1: N1, G2: N1, G3: N1}
 IN_SYNC: dict[GroupId, Collection[NodeId]] = {G1: ALL, G2: ALL, G3: ALL}
-TO_2 = Transfer(G2, N1, N2)
-TO_3 = Transfer(G3, N1, N3)
+TO_2 = LeadershipTransfer(G2, N1, N2)
+TO_3 = LeadershipTransfer(G3, N1, N3)
 
 
 def test_leadership_returns_to_the_preferred_replica() -> None:
@@ -56,7 +56,7 @@ def test_no_leadership_transfer_when_all_leaders_are_preferred() -> None:
 
 @pytest.mark.parametrize(("limit", "expected"), [(0, []), (1, [TO_2]), (2, [TO_2, TO_3])])
 def test_preferred_leader_election_plans_no_more_transfers_than_the_given_limit(
-    limit: int, expected: list[Transfer]
+    limit: int, expected: list[LeadershipTransfer]
 ) -> None:
     assert plan_transfers(IMAGE, SKEWED, IN_SYNC, OLD_ENOUGH, limit=limit) == expected
 

@@ -13,7 +13,7 @@ from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.feature_gates import GROUP_COLONS, GROUP_KINDS, required_version
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicySet
-from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, updates
+from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, policy_update_events
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.topics import CreateTopic, create_topic
@@ -34,7 +34,7 @@ def with_topic(settings: TopicSettings, **groups: QueueSettings) -> MetadataImag
 
 def governed(image: MetadataImage, definition: dict[str, int]) -> MetadataImage:
     image = replayed(image, [PolicySet("/", "all", ".*", json.dumps(definition))])
-    return replayed(image, updates(image, ["orders"]))
+    return replayed(image, policy_update_events(image, ["orders"]))
 
 
 def attracts_a_policy(group: QueueSettings) -> bool:

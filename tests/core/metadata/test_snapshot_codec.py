@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.common.auth.acl_rules import Resource, rights
+from raftmq.common.auth.acl_rules import Resource, allowed_operations
 from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.core.metadata import events, immutable_maps
 from raftmq.core.metadata.events import Event
@@ -75,7 +75,7 @@ class Node:
 
     def flush(self) -> int:
         """Write the changed rows, and return their number."""
-        taken = self.machine.take_rows()
+        taken = self.machine.take_changed_rows()
         for _, key, value in taken:
             if value is None:
                 self.disk.pop(key, None)
@@ -169,14 +169,14 @@ def test_metadata_snapshot_encoding_matches_golden_checksums() -> None:
     ):
         for event in history:
             node.apply(event)
-            digest.update(b"".join(key + (value or b"") for _, key, value in node.machine.take_rows()))
+            digest.update(b"".join(key + (value or b"") for _, key, value in node.machine.take_changed_rows()))
         assert digest.hexdigest() == expected
 
 
 def test_prefix_acl_rules_still_match_after_a_restore_from_the_metadata_snapshot() -> None:
     node = after(HISTORY)
     node.restart()
-    assert rights(node.machine.image.rules, "ada", Resource.TOPIC, "orders") & 3 == 3
+    assert allowed_operations(node.machine.image.rules, "ada", Resource.TOPIC, "orders") & 3 == 3
 
 
 def test_metadata_change_rewrites_only_the_affected_entries_of_the_stored_snapshot() -> None:

@@ -25,7 +25,7 @@ def test_metadata_state_machine_applies_a_raft_entrys_events_in_order_and_return
     assert machine.image == MetadataImage().replay(ALLOCATED).replay(RAISED).with_version(LogIndex(2))
     assert (machine.applied_index, machine.log_tick, machine.wall_ms) == (2, 20, 2000)
     assert (machine.next_offset, machine.log_start_offset) == (0, 0)
-    assert machine.take_rows() == []
+    assert machine.take_changed_rows() == []
 
 
 def test_raft_entries_without_events_advance_the_applied_index_but_not_the_metadata() -> None:

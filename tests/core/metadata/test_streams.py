@@ -13,7 +13,7 @@ from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicySet, validate_policy
-from raftmq.core.metadata.policy_reconciliation import updates
+from raftmq.core.metadata.policy_reconciliation import policy_update_events
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.security import destructive_requests
@@ -31,7 +31,7 @@ POLICY = PolicySet("/", "all", "", json.dumps({"max-age": "1h", "max-length-byte
 
 def with_policy(settings: TopicSettings) -> MetadataImage:
     image = replayed(image_of(created(1, "log", 1)), [TopicAltered(1, settings), POLICY])
-    return replayed(image, updates(image, ["log"]))
+    return replayed(image, policy_update_events(image, ["log"]))
 
 
 def test_streams_and_consistent_hash_exchanges_need_cluster_version_15() -> None:
@@ -47,7 +47,7 @@ def test_topic_is_not_an_amqp_stream_unless_its_settings_have_x_queue_type_strea
 def test_amqp_stream_keeps_its_policy_retention_when_it_is_mirrored_and_has_a_queue_group() -> None:
     group = QueueGroupSet(1, 1, "workers", QueueSettings())
     image = replayed(with_policy(SETTINGS), [group, MirrorSourceSet(1, "east/log")])
-    assert updates(image, ["log"]) == []
+    assert policy_update_events(image, ["log"]) == []
     assert streams.retention_of(image.topics["log"]) == (3_600_000, 7)
 
 

@@ -70,9 +70,9 @@ def test_updating_or_deleting_an_unknown_user_is_rejected(image: MetadataImage) 
 
 def test_metadata_remembers_a_logged_out_login_session_until_it_expires(image: MetadataImage) -> None:
     ended = after(image, *end_session(image, "billing", 50_000, 7_000))
-    assert ended.users.has_ended("billing", 50_000)
-    assert not ended.users.has_ended("billing", 50_001)
-    assert not ended.users.has_ended("other", 50_000)
+    assert ended.users.has_session_ended("billing", 50_000)
+    assert not ended.users.has_session_ended("billing", 50_001)
+    assert not ended.users.has_session_ended("other", 50_000)
     assert end_session(ended, "billing", 50_000, 7_001) == []
     later = after(ended, *end_session(ended, "other", 90_000, 50_000 + CLOCK_SKEW_S))
     assert dict(later.users.ended) == {"other": (90_000,)}
@@ -82,12 +82,12 @@ def test_metadata_remembers_a_logged_out_login_session_until_it_expires(image: M
 def test_metadata_stores_a_bounded_number_of_logged_out_sessions_per_user(image: MetadataImage) -> None:
     """At the limit, the user's oldest sessions end, although some of them may be in use."""
     for expires_s in range(50_000, 50_000 + 2 * ENDED_MAX, 2):
-        assert not image.users.has_ended("billing", expires_s)
+        assert not image.users.has_session_ended("billing", expires_s)
         image = after(image, *end_session(image, "billing", expires_s, 7_000))
-    assert not image.users.has_ended("billing", 50_001)
+    assert not image.users.has_session_ended("billing", 50_001)
     image = after(image, *end_session(image, "billing", 60_000, 7_000))
     assert len(image.users.ended["billing"]) == ENDED_MAX
-    assert [image.users.has_ended("billing", at) for at in (50_000, 50_001, 50_003, 60_000)] == [
+    assert [image.users.has_session_ended("billing", at) for at in (50_000, 50_001, 50_003, 60_000)] == [
         True,
         True,
         False,

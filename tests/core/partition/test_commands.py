@@ -5,10 +5,10 @@ import pytest
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.core.partition.commands import (
     VERSION,
+    DeduplicationWindowCommand,
     PartitionCommand,
     TickCommand,
     TrimCommand,
-    WindowCommand,
     decode,
     encode,
 )
@@ -25,7 +25,7 @@ from raftmq.internal.v1 import storage_pb2
         (TrimCommand(Offset(300)), "120308ac02"),
         (TrimCommand(Offset(300), LogIndex(7)), "120508ac021007"),
         (TrimCommand(Offset(300), makes_room=True), "120508ac021801"),
-        (WindowCommand(Window(5, 300)), "1a05080510ac02"),
+        (DeduplicationWindowCommand(Window(5, 300)), "1a05080510ac02"),
     ],
 )
 def test_partition_command_encoding_is_unchanged(command: PartitionCommand, body: str) -> None:
@@ -44,8 +44,8 @@ def test_partition_command_with_a_wrong_version_fails_to_decode(version: int) ->
     [
         b"",
         b"\xff",
-        encode(WindowCommand(Window(0, 1))),
-        encode(WindowCommand(Window(1, 0))),
+        encode(DeduplicationWindowCommand(Window(0, 1))),
+        encode(DeduplicationWindowCommand(Window(1, 0))),
         b"\x9a\x06\x01x",  # a command of a later version
         encode(TickCommand()) + b"\x9a\x06\x01x",
         storage_pb2.PartitionCommand(trim=storage_pb2.TrimCommand.FromString(b"\x20\x01")).SerializeToString(),

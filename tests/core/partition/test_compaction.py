@@ -10,7 +10,7 @@ from raftmq.common.ids import LogIndex, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import COMPACT_COMMAND_VERSION, CompactCommand, CompactionPoint
 from raftmq.core.partition.compaction import POINTS_MAX, next_command, tombstone_horizon
-from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
+from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, SeekResult
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
@@ -31,7 +31,7 @@ def apply_command(log: Partition | QueuePartition, command: commands.PartitionCo
     """Apply the command, and return the compaction target afterwards."""
     builder = log.log if isinstance(log, QueuePartition) else log
     body = commands.encode(command)
-    version = commands.version_of(command)
+    version = commands.required_entry_version(command)
     log.machine.apply(builder.entry(EntryKind.COMMAND, inline=body, version=version))
     return log.machine.compaction_target
 
@@ -84,7 +84,7 @@ def test_log_compaction_target_offset_is_restored_after_a_restart() -> None:
     asked = next_command(None, Offset(1), LogIndex(2), Offset(0), log.wall)
     assert apply_command(log, asked) == asked
     again = PartitionMachine()
-    again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
+    again.restore([(kind, key, value) for kind, key, value in log.machine.take_changed_rows() if value is not None])
     assert again.compaction_target == asked
     assert state_of(again) == state_of(log.machine)
 
@@ -97,13 +97,13 @@ def test_aborted_transaction_stays_in_the_abort_index_until_its_control_record_i
     log.plain()
     apply_command(log, target(2, 3))
     assert [one.marker for one in log.machine.transactions] == [1]
-    log.machine.take_rows()
+    log.machine.take_changed_rows()
     log.machine.log_begins(Offset(1))
     assert [one.marker for one in log.machine.transactions] == [1], "its end is still there"
     log.machine.log_begins(Offset(2))
     assert not list(log.machine.transactions)
     log.plain()
-    assert any(kind is StateKind.ABORTED and value is None for kind, _, value in log.machine.take_rows())
+    assert any(kind is StateKind.ABORTED and value is None for kind, _, value in log.machine.take_changed_rows())
 
 
 def test_compaction_stops_at_unacked_records_and_queue_groups_start_after_compacted_ones() -> None:
@@ -115,7 +115,7 @@ def test_compaction_stops_at_unacked_records_and_queue_groups_start_after_compac
     assert apply_command(log, target(1, 2)) == target(1, 2)
     log.ack(lease.lease, 1)
     assert apply_command(log, target(2, 2)) == target(2, 2)
-    assert log.ask(Seek(QUEUE, Offset(0))) == Sought(Offset(2))
+    assert log.ask(Seek(QUEUE, Offset(0))) == SeekResult(Offset(2))
     other = QueueId(QUEUE + 1)
     log.ask_all(*QueueCommand((Configure(other, QueueSettings(), Offset(0)),)).ops)
     assert log.machine.queues.groups[other].start == 2

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Offset, Term, WallMs
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdOverlay, MessageIdTable, Window
-from raftmq.core.partition.named_batch import NamedBatch
+from raftmq.core.partition.named_batch import DeduplicationEntry
 from raftmq.core.partition.producer_state import LogPosition
 from raftmq.errors import InvalidArgument
 
@@ -68,12 +68,12 @@ def test_message_ids_expire_exactly_at_the_window_age() -> None:
 
 def test_stored_deduplication_entry_with_a_non_ascii_message_id_round_trips() -> None:
     [batch] = table_of("über")
-    assert NamedBatch.decode(batch.number, batch.encode()) == batch
+    assert DeduplicationEntry.decode(batch.number, batch.encode()) == batch
 
 
 def test_message_id_of_an_uncommitted_batch_is_deduplicated() -> None:
     overlay = MessageIdOverlay(MessageIdTable())
-    overlay.note(Batch("a"), at(5))
+    overlay.note_proposed_batch(Batch("a"), at(5))
     original = overlay.find(Batch("a"), 0)
     assert original is not None
     assert original.log_index == 5
@@ -81,7 +81,7 @@ def test_message_id_of_an_uncommitted_batch_is_deduplicated() -> None:
 
 def test_uncommitted_message_id_evicts_the_oldest_id_from_a_full_deduplication_window() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", window=Window(count=2, age_ms=100)))
-    overlay.note(Batch("c"), at(3, log_tick=3))
+    overlay.note_proposed_batch(Batch("c"), at(3, log_tick=3))
     assert overlay.find(Batch("a"), 3) is None
     assert overlay.find(Batch("b"), 3) is not None
 
@@ -141,7 +141,7 @@ class Leader:
         if found is not None:
             return
         self.last_index += 1
-        self.overlay.note(Batch(message_id), at(self.last_index, self.log_tick))
+        self.overlay.note_proposed_batch(Batch(message_id), at(self.last_index, self.log_tick))
         self.model.ids.append((message_id, self.log_tick, self.last_index))
         self.uncommitted.append((self.last_index, self.log_tick, Batch(message_id)))
 

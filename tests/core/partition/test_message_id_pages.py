@@ -13,7 +13,7 @@ from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.producer_state import EXPIRED_MAX
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.deduplication_ids import named_batch
+from raftmq.core.records.deduplication_ids import build_batch_with_ids
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import CorruptState, StateKind
 from raftmq.v1 import types_pb2
@@ -22,7 +22,7 @@ from tests.support.partition.partition_machine import LogBuilder
 
 pytestmark = pytest.mark.extended
 
-PAGE = commands.encode(commands.PageCommand())
+PAGE = commands.encode(commands.PageStateCommand())
 WIDE = Window(1_000_000, 1_000_000)
 
 
@@ -34,7 +34,7 @@ class Pair:
         self.plain = PartitionMachine(producer_expiry_ms)
         self.paged = PartitionMachine(producer_expiry_ms)
         self.disk: dict[tuple[StateKind, bytes], bytes] = {}
-        self.apply(self.log.command(commands.WindowCommand(window)))
+        self.apply(self.log.command(commands.DeduplicationWindowCommand(window)))
 
     def apply(self, entry: LogEntry) -> None:
         self.plain.apply(entry)
@@ -46,14 +46,14 @@ class Pair:
         self.paged.apply(self.log.entry(EntryKind.COMMAND, inline=PAGE, version=commands.PAGE_VERSION))
 
     def send(self, ids: list[str], elapsed: int = 0) -> None:
-        batch = named_batch([types_pb2.Record(value=b"v")] * len(ids), ids, 1 << 20)
+        batch = build_batch_with_ids([types_pb2.Record(value=b"v")] * len(ids), ids, 1 << 20)
         fields = {"inline": batch.header_bytes, "payload": batch.payload, "count": batch.count}
         self.apply(self.log.entry(EntryKind.DATA, elapsed, version=batch.version, **fields))
 
     def flush(self) -> None:
-        for kind, begin, end in self.paged.take_ranges():
+        for kind, begin, end in self.paged.take_deleted_ranges():
             self.disk = {key: value for key, value in self.disk.items() if not (kind, begin) <= key < (kind, end)}
-        for kind, key, value in self.paged.take_rows():
+        for kind, key, value in self.paged.take_changed_rows():
             if value is None:
                 self.disk.pop((kind, key), None)
             else:
@@ -85,7 +85,7 @@ def test_message_id_deduplication_is_the_same_with_paged_and_unpaged_storage(see
                 overlays = [MessageIdOverlay(machine.message_ids) for machine in (pair.plain, pair.paged)]
                 for overlay in overlays:
                     overlay.note_window(window, LogIndex(pair.log.index + 1), pair.log.tick + elapsed)
-                pair.apply(pair.log.command(commands.WindowCommand(window), elapsed))
+                pair.apply(pair.log.command(commands.DeduplicationWindowCommand(window), elapsed))
                 for one in known:
                     found = {overlay.original(one, pair.log.tick) for overlay in overlays}
                     assert found == {pair.plain.message_ids.original(one, pair.log.tick)}
@@ -140,8 +140,8 @@ def test_expired_deduplication_ids_free_their_memory_and_are_range_deleted_from_
     assert pair.paged.has_expired_state(pair.log.tick + 1_000)
     assert not pair.paged.has_expired_state(pair.log.tick + 999)
     pair.apply(pair.log.command(commands.TickCommand(), 1_000))
-    assert [keys.kind for keys in pair.paged.take_ranges()] == [StateKind.MESSAGE_ID_PAGE]
-    assert all(kind is not StateKind.MESSAGE_ID_PAGE for kind, _, _ in pair.paged.take_rows())
+    assert [keys.kind for keys in pair.paged.take_deleted_ranges()] == [StateKind.MESSAGE_ID_PAGE]
+    assert all(kind is not StateKind.MESSAGE_ID_PAGE for kind, _, _ in pair.paged.take_changed_rows())
     assert pair.paged.memory_bytes == 0
 
 

@@ -39,7 +39,7 @@ def test_keeping_idle_producers_serialized_in_memory_does_not_change_partition_s
         with monkeypatch.context() as patch:
             patch.setattr(producer_state, "PACKED_AFTER_MS", 2**62)
             plain.apply(entry)
-        assert packing.take_rows() == plain.take_rows()
+        assert packing.take_changed_rows() == plain.take_changed_rows()
         assert state_of(packing) == state_of(plain)
         assert packing.producers.producers_after(5, 4) == sorted(item for item in plain.producers if item[0] > 5)[:4]
         if rng.random() < 0.05:
@@ -68,7 +68,7 @@ def test_idle_producers_use_little_memory_and_report_it() -> None:
     try:
         for entry in entries:
             machine.apply(entry)
-        machine.take_rows()
+        machine.take_changed_rows()
         while machine.has_expired_state(tick := entries[-1].log_tick + PACKED_AFTER_MS):
             machine.apply(log.command(commands.TickCommand(), tick - log.tick))
         size, _ = tracemalloc.get_traced_memory()

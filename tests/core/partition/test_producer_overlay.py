@@ -19,7 +19,7 @@ from raftmq.core.partition.producer_state import (
     SentBatch,
     advance,
 )
-from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.batch import SequenceCheckMode
 from raftmq.errors import OutOfOrderSequence, RaftmqError
 
 pytestmark = pytest.mark.extended
@@ -35,7 +35,7 @@ class Batch:
     count: int
     crc: int
     transaction: int = 0
-    sequencing: Sequencing = Sequencing.STRICT
+    sequencing: SequenceCheckMode = SequenceCheckMode.STRICT
 
 
 def outcome(table: ProducerTable | ProducerOverlay, batch: Batch, log_tick: int) -> Decision | tuple[str, str]:
@@ -79,7 +79,7 @@ class Leader:
         self.last_index += 1
         index = LogIndex(self.last_index)
         placement = LogPosition(Offset(10 * self.last_index), index, Term(1), WallMs(self.log_tick), self.log_tick)
-        self.overlay.note(batch, placement)
+        self.overlay.note_proposed_batch(batch, placement)
         self.uncommitted.append((batch, placement))
         apply(self.at_once, batch, placement)
 
@@ -139,7 +139,7 @@ def at(index: int, log_tick: int = 0) -> LogPosition:
 @pytest.mark.quick
 def test_uncommitted_batch_counts_for_producer_sequence_checks() -> None:
     overlay = ProducerOverlay(ProducerTable())
-    overlay.note(batch(0), at(5))
+    overlay.note_proposed_batch(batch(0), at(5))
     assert overlay.decide(batch(1), 0) == APPEND
     duplicate = overlay.decide(batch(0), 0)
     assert isinstance(duplicate, Duplicate)
@@ -153,7 +153,7 @@ def test_producers_next_sequence_is_accepted_while_only_some_of_its_earlier_batc
     table = ProducerTable()
     overlay = ProducerOverlay(table)
     for sequence in (0, 1):
-        overlay.note(batch(sequence), at(sequence + 1))
+        overlay.note_proposed_batch(batch(sequence), at(sequence + 1))
     apply(table, batch(0), at(1))
     overlay.on_applied(LogIndex(1))
     assert overlay.decide(batch(2), 0) == APPEND
@@ -161,7 +161,7 @@ def test_producers_next_sequence_is_accepted_while_only_some_of_its_earlier_batc
 
 def test_retry_of_an_uncommitted_batch_is_a_duplicate_only_until_its_producer_expires() -> None:
     overlay = ProducerOverlay(ProducerTable(EXPIRY_MS))
-    overlay.note(batch(0), at(1, log_tick=5))
+    overlay.note_proposed_batch(batch(0), at(1, log_tick=5))
     assert isinstance(overlay.decide(batch(0), 4 + EXPIRY_MS), Duplicate)
     assert overlay.decide(batch(0), 5 + EXPIRY_MS) == APPEND
 
@@ -169,7 +169,7 @@ def test_retry_of_an_uncommitted_batch_is_a_duplicate_only_until_its_producer_ex
 def test_uncommitted_producer_state_is_freed_as_its_batches_are_applied() -> None:
     overlay = ProducerOverlay(ProducerTable())
     for index in (1, 2, 4):
-        overlay.note(batch(index - 1 if index < 3 else 0, producer=index // 3 + 1), at(index))
+        overlay.note_proposed_batch(batch(index - 1 if index < 3 else 0, producer=index // 3 + 1), at(index))
     assert len(overlay) == 3
     overlay.on_applied(LogIndex(3))
     assert len(overlay) == 1
@@ -179,12 +179,12 @@ def test_uncommitted_producer_state_is_freed_as_its_batches_are_applied() -> Non
 
 def test_tracking_uncommitted_producer_batches_out_of_log_order_fails_an_assertion() -> None:
     overlay = ProducerOverlay(ProducerTable())
-    overlay.note(batch(0), at(2))
+    overlay.note_proposed_batch(batch(0), at(2))
     with pytest.raises(AssertionError):
-        overlay.note(batch(1), at(2))
+        overlay.note_proposed_batch(batch(1), at(2))
 
 
 def test_batch_without_a_producer_id_adds_no_uncommitted_producer_state() -> None:
     overlay = ProducerOverlay(ProducerTable())
-    overlay.note(batch(0, producer=0), at(1))
+    overlay.note_proposed_batch(batch(0, producer=0), at(1))
     assert len(overlay) == 0

@@ -19,7 +19,7 @@ from raftmq.core.partition.producer_state import (
     advance,
     decide,
 )
-from raftmq.core.records.batch import Sequencing
+from raftmq.core.records.batch import SequenceCheckMode
 from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import FencedProducer, InvalidArgument, OutOfOrderSequence, RaftmqError, UnknownProducer
 from raftmq.internal.v1 import storage_pb2
@@ -36,7 +36,7 @@ class Batch:
     producer_epoch: int = 1
     producer_id: ProducerId = PRODUCER
     transaction: ProducerId = NOBODY
-    sequencing: Sequencing = Sequencing.STRICT
+    sequencing: SequenceCheckMode = SequenceCheckMode.STRICT
 
 
 def placement(index: int, log_tick: int = 0) -> LogPosition:
@@ -66,13 +66,13 @@ def test_unknown_producer_must_start_at_sequence_zero() -> None:
 
 
 def test_unknown_producer_may_start_at_a_nonzero_sequence_only_with_the_resume_flag() -> None:
-    assert decide(None, Batch(5, sequencing=Sequencing.RESUMING)) == APPEND
+    assert decide(None, Batch(5, sequencing=SequenceCheckMode.RESUMING)) == APPEND
     with pytest.raises(UnknownProducer):
-        decide(None, Batch(5, sequencing=Sequencing.WRAPPING))
+        decide(None, Batch(5, sequencing=SequenceCheckMode.WRAPPING))
 
 
-@pytest.mark.parametrize("sequencing", [Sequencing.WRAPPING, Sequencing.RESUMING])
-def test_kafka_producer_sequences_wrap_around(sequencing: Sequencing) -> None:
+@pytest.mark.parametrize("sequencing", [SequenceCheckMode.WRAPPING, SequenceCheckMode.RESUMING])
+def test_kafka_producer_sequences_wrap_around(sequencing: SequenceCheckMode) -> None:
     last = Batch(SEQUENCES - 2, 5, sequencing=sequencing)
     following = Batch(3, sequencing=sequencing)
     assert decide(state_of(last), following) == APPEND

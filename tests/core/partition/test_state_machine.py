@@ -35,7 +35,7 @@ def test_a_new_partition_is_empty() -> None:
     assert not any((machine.applied_index, machine.next_offset, machine.log_start_offset, machine.log_tick))
     assert not any((machine.wall_ms, list(machine.producers), list(machine.message_ids), machine.message_ids.total))
     assert machine.message_ids.window == DEFAULT_WINDOW
-    assert machine.take_rows() == []
+    assert machine.take_changed_rows() == []
 
 
 def test_only_data_entries_advance_the_next_offset() -> None:
@@ -81,7 +81,7 @@ def test_raft_log_start_never_moves_back_or_beyond_the_index_of_the_entry_that_t
         starts.append(machine.raft_start)
     assert starts == [2, 2, 2, 4, 6]
     restored = PartitionMachine()
-    restored.restore((kind, key, value or b"") for kind, key, value in machine.take_rows())
+    restored.restore((kind, key, value or b"") for kind, key, value in machine.take_changed_rows())
     assert (restored.raft_start, restored.log_start_offset) == (6, 0)
 
 
@@ -94,10 +94,10 @@ def test_noop_log_entry_advances_partition_time_and_expires_idle_producers() -> 
     assert len(machine.producers) == 1
     assert machine.producers.get(ProducerId(1), EXPIRY_MS - 1) is not None
     assert machine.producers.get(ProducerId(1), EXPIRY_MS) is None
-    machine.take_rows()
+    machine.take_changed_rows()
     machine.apply(log.entry(EntryKind.NOOP, elapsed=1))
     assert len(machine.producers) == 0
-    applied, gone = machine.take_rows()
+    applied, gone = machine.take_changed_rows()
     assert applied[0] is StateKind.APPLIED
     assert gone == (StateKind.PRODUCER, (1).to_bytes(8, "big"), None)
     # Its id may start over.
@@ -111,7 +111,7 @@ def test_expired_producer_can_restart_at_sequence_zero() -> None:
     machine.apply(log.data(2, producer=(1, 0, 0), elapsed=EXPIRY_MS))
     ((_, state),) = machine.producers
     assert (state.epoch, state.log_tick, len(state.batches)) == (0, EXPIRY_MS, 1)
-    kinds = [(kind, value is None) for kind, _, value in machine.take_rows()]
+    kinds = [(kind, value is None) for kind, _, value in machine.take_changed_rows()]
     assert kinds == [(StateKind.APPLIED, False), (StateKind.PRODUCER, False)]
 
 
@@ -120,14 +120,14 @@ def test_partition_state_changes_are_handed_to_storage_only_once_and_sorted_by_k
     machine = PartitionMachine()
     for producer in (300, 2, 1):
         machine.apply(log.data(1, producer=(producer, 0, 0)))
-    keys = [(kind, key) for kind, key, _ in machine.take_rows()]
+    keys = [(kind, key) for kind, key, _ in machine.take_changed_rows()]
     assert keys == [
         (StateKind.APPLIED, b""),
         *((StateKind.PRODUCER, producer.to_bytes(8, "big")) for producer in (1, 2, 300)),
     ]
-    assert machine.take_rows() == []
+    assert machine.take_changed_rows() == []
     machine.apply(log.data(1))
-    ((kind, _, value),) = machine.take_rows()
+    ((kind, _, value),) = machine.take_changed_rows()
     assert kind is StateKind.APPLIED
     assert value is not None
     row = storage_pb2.AppliedRow.FromString(value)
@@ -163,7 +163,7 @@ def build_log(steps: list[tuple[Any, ...]]) -> list[LogEntry]:
                     log.take_back(entry, elapsed)
                     continue
             case ("window", count, age_ms):
-                entry = log.command(commands.WindowCommand(Window(count, age_ms)))
+                entry = log.command(commands.DeduplicationWindowCommand(Window(count, age_ms)))
             case ("trim", offset):
                 entry = log.command(commands.TrimCommand(Offset(offset)))
             case ("tick", elapsed):
@@ -227,7 +227,7 @@ def test_partition_restored_at_any_point_equals_a_full_replay(
 
 
 def write(disk: dict[tuple[StateKind, bytes], bytes], machine: PartitionMachine) -> None:
-    for kind, key, value in machine.take_rows():
+    for kind, key, value in machine.take_changed_rows():
         if value is None:
             disk.pop((kind, key), None)
         else:
@@ -239,9 +239,9 @@ def test_partition_restored_from_storage_has_the_same_state_and_no_pending_write
     machine = PartitionMachine()
     restarted = PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
-    restarted.restore((kind, key, value) for kind, key, value in machine.take_rows() if value is not None)
+    restarted.restore((kind, key, value) for kind, key, value in machine.take_changed_rows() if value is not None)
     assert state_of(restarted) == state_of(machine)
-    assert restarted.take_rows() == []
+    assert restarted.take_changed_rows() == []
 
 
 def test_applying_a_partition_log_entry_twice_or_after_a_gap_fails_an_assertion() -> None:
@@ -291,12 +291,12 @@ def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged
     machine = PartitionMachine()
     machine.apply(log.data(5, elapsed=10, producer=(1, 0, 0)))
     before = state_of(machine)
-    machine.take_rows()
+    machine.take_changed_rows()
     entry = log.data(1, **overrides) if kind is EntryKind.DATA else log.entry(kind, **overrides)
     with pytest.raises(PoisonEntry, match=f"entry 2 of term 2 .*{reason}"):
         machine.apply(entry)
     assert state_of(machine) == before
-    assert machine.take_rows() == []
+    assert machine.take_changed_rows() == []
 
 
 @pytest.mark.quick
@@ -329,13 +329,13 @@ def test_deduplication_ids_are_stored_in_log_order_and_deleted_when_the_window_s
     machine = PartitionMachine()
     for message_id in "ba":
         machine.apply(log.data(2, message_id=message_id))
-    keys = [(kind, key) for kind, key, _ in machine.take_rows()]
+    keys = [(kind, key) for kind, key, _ in machine.take_changed_rows()]
     assert keys == [
         (StateKind.APPLIED, b""),
         *((StateKind.MESSAGE_ID, number.to_bytes(8, "big")) for number in (0, 1)),
     ]
-    machine.apply(log.command(commands.WindowCommand(Window(1, 1000)), elapsed=5))
-    gone = [(kind, key, value) for kind, key, value in machine.take_rows() if kind is StateKind.MESSAGE_ID]
+    machine.apply(log.command(commands.DeduplicationWindowCommand(Window(1, 1000)), elapsed=5))
+    gone = [(kind, key, value) for kind, key, value in machine.take_changed_rows() if kind is StateKind.MESSAGE_ID]
     assert gone == [(StateKind.MESSAGE_ID, bytes(8), None)]
     assert [batch.message_id for batch in machine.message_ids] == ["a"]
 
@@ -363,7 +363,7 @@ def test_restoring_a_partition_from_incomplete_or_malformed_stored_state_raises_
     log = LogBuilder()
     machine = PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
-    (_, key, applied), (_, producer_key, producer) = machine.take_rows()
+    (_, key, applied), (_, producer_key, producer) = machine.take_changed_rows()
     assert applied is not None
     assert producer is not None
     with pytest.raises(CorruptState):

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
 from raftmq.core.partition import commands
-from raftmq.core.partition.message_deduplication import Overlay
+from raftmq.core.partition.message_deduplication import DeduplicationOverlay
 from raftmq.core.partition.producer_state import EXPIRY_MS, Duplicate, LogPosition, has_applied_marker
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import check_batch, make_batch
@@ -81,7 +81,7 @@ def test_applying_a_duplicate_transaction_marker_raises_an_error() -> None:
 def test_message_id_of_an_aborted_transaction_can_be_reused() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0, "4711"))
-    overlay = Overlay(log.machine.producers, log.machine.message_ids)
+    overlay = DeduplicationOverlay(log.machine.producers, log.machine.message_ids)
     assert isinstance(overlay.decide(record_of(SHOP, 0, "4711"), log.tick), Duplicate)
     log.end(SHOP, 1, commit=False)
     assert not isinstance(overlay.decide(record_of(SHOP, 1, "4711"), log.tick), Duplicate)
@@ -113,13 +113,13 @@ def test_log_trim_stops_at_an_open_transaction_and_removes_aborted_ones_from_the
 
 def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batches() -> None:
     log = Partition()
-    overlay = Overlay(log.machine.producers, log.machine.message_ids)
+    overlay = DeduplicationOverlay(log.machine.producers, log.machine.message_ids)
     batch = record_of(SHOP, 0)
-    overlay.note(batch, LogPosition(Offset(0), LogIndex(1), Term(1), WallMs(0), 0))
+    overlay.note_proposed_batch(batch, LogPosition(Offset(0), LogIndex(1), Term(1), WallMs(0), 0))
     state = overlay.producer(SHOP, 0)
     assert state is not None
     assert state.transaction is not None
-    overlay.note_end(SHOP, 1, LogIndex(2), 0)
+    overlay.note_transaction_end(SHOP, 1, LogIndex(2), 0)
     assert has_applied_marker(overlay.producer(SHOP, 0), 1)
     with pytest.raises(FencedProducer):
         overlay.decide(batch, 0)

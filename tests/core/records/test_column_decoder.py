@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftmq.core.records.batch import decode_records, seal_batch
+from raftmq.core.records.batch import build_batch, decode_records
 from raftmq.core.records.column_decoder import decode_columns, first_without_key
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch
@@ -32,7 +32,7 @@ RECORDS = st.builds(
 def assert_decoders_agree(payloads: list[bytes]) -> None:
     """Each of `payloads` is a serialized ``Record``."""
     raw = b"".join(b"\x0a" + varint(len(payload)) + payload for payload in payloads)
-    batch = seal_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
+    batch = build_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
     columns = decode_columns(batch.header, batch.records, 7)
     expected = [
         (
@@ -72,7 +72,7 @@ def test_batch_scan_returns_the_position_of_the_first_record_without_a_key(
     records: list[types_pb2.Record], codec: Any
 ) -> None:
     raw = types_pb2.RecordSet(records=records).SerializeToString()
-    batch = seal_batch(types_pb2.BatchHeader(count=len(records)), raw, codec)
+    batch = build_batch(types_pb2.BatchHeader(count=len(records)), raw, codec)
     without = [position for position, record in enumerate(records) if not record.HasField("key")]
     assert first_without_key(batch.header, batch.records) == (without[0] if without else None)
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.core.records.batch import HASH_SLOTS, partition_for_key, partition_of, slot_of
+from raftmq.core.records.batch import HASH_SLOTS, hash_slot_of, partition_for_key, partition_for_slot
 
 
 def slots_of(partition: int, partitions: int) -> range:
@@ -21,20 +21,20 @@ def slots_of(partition: int, partitions: int) -> range:
     ],
 )
 def test_hash_slot_of_a_record_key_is_its_crc16_xmodem_modulo_16384(key: bytes, slot: int) -> None:
-    assert slot_of(key) == slot
+    assert hash_slot_of(key) == slot
 
 
 @given(st.integers(1, HASH_SLOTS), st.data())
 def test_hash_slot_maps_to_the_partition_that_owns_its_range(partitions: int, data: st.DataObject) -> None:
     slot = data.draw(st.integers(0, HASH_SLOTS - 1))
-    assert slot in slots_of(partition_of(slot, partitions), partitions)
+    assert slot in slots_of(partition_for_slot(slot, partitions), partitions)
 
 
 @pytest.mark.parametrize("partitions", [1, 2, 3, 7, 48, 10_000, HASH_SLOTS])
 def test_every_slot_belongs_to_exactly_one_partition_and_shares_are_even(partitions: int) -> None:
     ranges = [slots_of(p, partitions) for p in range(partitions)]
     assert [slot for range_ in ranges for slot in range_] == list(range(HASH_SLOTS))
-    assert all(partition_of(slot, partitions) == p for p, one in enumerate(ranges) for slot in one)
+    assert all(partition_for_slot(slot, partitions) == p for p, one in enumerate(ranges) for slot in one)
     assert max(map(len, ranges)) - min(map(len, ranges)) <= 1
 
 
@@ -48,4 +48,4 @@ def test_partition_for_key_matches_known_values() -> None:
 @pytest.mark.parametrize(("slot", "partitions"), [(-1, 1), (HASH_SLOTS, 1), (0, 0), (0, HASH_SLOTS + 1)])
 def test_out_of_range_slot_or_partition_count_fails_an_assertion(slot: int, partitions: int) -> None:
     with pytest.raises(AssertionError):
-        partition_of(slot, partitions)
+        partition_for_slot(slot, partitions)

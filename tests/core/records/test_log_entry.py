@@ -11,13 +11,21 @@ from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, crc32c, decode, seal
+from raftmq.core.records.log_entry import (
+    CHAIN_START,
+    CorruptEntry,
+    LogEntry,
+    build_entry,
+    crc32c,
+    decode,
+    is_chain_hash_valid,
+)
 
 pytestmark = pytest.mark.extended
 
 
 def sealed(previous_chain: bytes = CHAIN_START, inline: bytes = b"header", payload: bytes = b"records") -> LogEntry:
-    return seal(
+    return build_entry(
         previous_chain=previous_chain,
         index=LogIndex(3),
         term=Term(2),
@@ -52,7 +60,7 @@ def test_log_entry_layout_is_unchanged() -> None:
 
 
 entries = st.builds(
-    seal,
+    build_entry,
     previous_chain=st.binary(min_size=8, max_size=8),
     index=st.integers(1, 2**64 - 1).map(LogIndex),
     term=st.integers(1, 2**64 - 1).map(Term),
@@ -119,10 +127,10 @@ def test_log_entry_of_an_unknown_format_is_rejected_with_the_reason(position: in
 
 def test_log_entry_hash_chain_detects_a_change_in_the_preceding_entry() -> None:
     first = sealed()
-    assert chain_follows(CHAIN_START, first)
+    assert is_chain_hash_valid(CHAIN_START, first)
     second = sealed(first.chain)
-    assert chain_follows(first.chain, second)
-    assert not chain_follows(CHAIN_START, second)
+    assert is_chain_hash_valid(first.chain, second)
+    assert not is_chain_hash_valid(CHAIN_START, second)
     for other in (sealed(inline=b"Header"), sealed(payload=b"Records")):
         assert other.chain != first.chain
-        assert not chain_follows(other.chain, second)
+        assert not is_chain_hash_valid(other.chain, second)

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from itertools import product
 
-from raftmq.core.records.lost_entries import MissingRun, Permission, Prospect, permission_to_replace, recovery_prospect
+from raftmq.core.records.lost_entries import (
+    MissingRun,
+    RecoveryProspect,
+    ReplacementReason,
+    recovery_prospect,
+    replacement_reason,
+)
 
 INDEXES = range(10, 12)
 OFFSETS = range(100, 105)
@@ -22,12 +28,12 @@ RUNS = [
     )
 ]
 CASES = [(run, named) for run in RUNS for named in (NOTHING, range(100, 104), range(101, 105), OFFSETS)]
-REPLACED = [(run, named) for run, named in CASES if permission_to_replace(run, named)]
+REPLACED = [(run, named) for run, named in CASES if replacement_reason(run, named)]
 
 
 def test_log_repair_test_cases_cover_every_repair_status_and_every_reason_to_give_up_a_lost_entry():
-    assert set(map(recovery_prospect, RUNS)) == set(Prospect)
-    assert {permission_to_replace(*case) for case in REPLACED} == set(Permission)
+    assert set(map(recovery_prospect, RUNS)) == set(RecoveryProspect)
+    assert {replacement_reason(*case) for case in REPLACED} == set(ReplacementReason)
 
 
 def test_log_repair_replaces_lost_entries_with_placeholders_only_if_they_were_already_applied():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftmq.core.records.state_machine import parse_strictly, unknown_field
+from raftmq.core.records.state_machine import first_unknown_field, parse_strictly
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 
 FIELD_99 = b"\x9a\x06\x01x"  # tag 99, length-delimited, one byte
@@ -20,10 +20,12 @@ def test_strict_protobuf_parser_rejects_and_names_an_unknown_field() -> None:
 
 def test_unknown_protobuf_field_is_found_in_nested_messages() -> None:
     member = peer_pb2.ReplicaId.FromString(FIELD_99)
-    assert unknown_field(peer_pb2.Membership(voters=[peer_pb2.ReplicaId(node=1), member])) == "field 99 of ReplicaId"
+    assert (
+        first_unknown_field(peer_pb2.Membership(voters=[peer_pb2.ReplicaId(node=1), member])) == "field 99 of ReplicaId"
+    )
     row = storage_pb2.IndexedMembership(membership=peer_pb2.Membership(learners=[member]))
-    assert unknown_field(row) == "field 99 of ReplicaId"
-    assert unknown_field(peer_pb2.Membership(voters=[peer_pb2.ReplicaId(node=1)])) is None
+    assert first_unknown_field(row) == "field 99 of ReplicaId"
+    assert first_unknown_field(peer_pb2.Membership(voters=[peer_pb2.ReplicaId(node=1)])) is None
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x12\x7fx", b"\x0b"])

@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CHAIN_START, seal
+from raftmq.core.records.log_entry import CHAIN_START, build_entry
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.commands import Change
@@ -32,12 +32,12 @@ class Log:
     def put(self, *changes: tuple[str, Change], elapsed: int = 1, version: int = 0) -> list[Result]:
         self.tick += elapsed
         return self.machine.apply(
-            seal(
+            build_entry(
                 previous_chain=CHAIN_START,
                 index=LogIndex(self.machine.applied_index + 1),
                 term=Term(1),
                 kind=EntryKind.COMMAND,
-                version=version or commands.version_of(commands.Changes(changes)),
+                version=version or commands.format_version_of(commands.Changes(changes)),
                 base_offset=Offset(0),
                 count=0,
                 log_tick=self.tick,
@@ -55,7 +55,7 @@ class Log:
         return result
 
     def begin(self, new_id: int = 5) -> Transaction:
-        return self.one(commands.TakeOver(60_000, ProducerId(new_id)))
+        return self.one(commands.TakeOverId(60_000, ProducerId(new_id)))
 
     def enlist(self, known: Transaction) -> Transaction:
         return self.one(commands.Enlist(known.producer_id, known.epoch, (PLACE,)))
@@ -65,7 +65,7 @@ class Log:
 
     def finish(self, ended: Transaction) -> Transaction:
         assert ended.ended is not None
-        return self.one(commands.Finish(ended.ended.producer_id, ended.ended.epoch, ended.ended.number))
+        return self.one(commands.MarkComplete(ended.ended.producer_id, ended.ended.epoch, ended.ended.number))
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -82,13 +82,13 @@ def test_end_txn_retry_is_fenced_after_another_producer_takes_over_the_transacti
 def test_retried_producer_epoch_bump_is_idempotent_until_another_producer_takes_over_the_id() -> None:
     log = Log()
     first = log.begin()
-    go_on = commands.TakeOver(60_000, ProducerId(0), first.producer_id, first.epoch)
+    go_on = commands.TakeOverId(60_000, ProducerId(0), first.producer_id, first.epoch)
     second = log.one(go_on)
     assert (second.epoch, log.one(go_on)) == (first.epoch + 1, second)
     log.begin()
     for former in (first, second):
         with pytest.raises(FencedProducer):
-            log.one(commands.TakeOver(60_000, ProducerId(0), former.producer_id, former.epoch))
+            log.one(commands.TakeOverId(60_000, ProducerId(0), former.producer_id, former.epoch))
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -98,7 +98,7 @@ def test_producer_that_missed_its_end_txn_response_can_bump_its_epoch_without_be
     log = Log()
     first = log.enlist(log.begin())
     log.finish(log.end(first, commit=commit))
-    go_on = commands.TakeOver(60_000, ProducerId(0), first.producer_id, first.epoch)
+    go_on = commands.TakeOverId(60_000, ProducerId(0), first.producer_id, first.epoch)
     second = log.one(go_on)
     assert second.epoch > first.epoch + 1
     assert log.one(go_on) == second
@@ -192,9 +192,9 @@ def test_delayed_duplicate_completion_of_a_transaction_does_not_complete_the_nex
 @pytest.mark.parametrize(
     ("change", "version"),
     [
-        (commands.Forget(0), commands.NUMBERED_VERSION + 1),
-        (commands.Forget(0), commands.NUMBERED_VERSION),
-        (commands.Finish(5, 0, number=1), commands.VERSION),
+        (commands.ExpireId(0), commands.NUMBERED_VERSION + 1),
+        (commands.ExpireId(0), commands.NUMBERED_VERSION),
+        (commands.MarkComplete(5, 0, number=1), commands.VERSION),
         (commands.End(5, 0, True, ProducerId(0), keep_epoch=True, numbered=True), commands.VERSION),
     ],
 )
@@ -208,12 +208,12 @@ def test_applying_a_transaction_coordinator_command_with_a_wrong_version_raises_
 def test_transactional_id_expires_only_if_it_has_no_open_transaction_and_was_not_used_since() -> None:
     log = Log()
     log.enlist(log.begin())
-    log.put(("billing", commands.Forget(log.tick)))
+    log.put(("billing", commands.ExpireId(log.tick)))
     assert "billing" in log.machine.transactions, "it is open"
     log.finish(log.one(commands.Abort(ProducerId(0))))
-    log.put(("billing", commands.Forget(log.tick - 1)))
+    log.put(("billing", commands.ExpireId(log.tick - 1)))
     assert "billing" in log.machine.transactions, "it was used since"
-    log.put(("billing", commands.Forget(log.tick)))
+    log.put(("billing", commands.ExpireId(log.tick)))
     assert not log.machine.transactions
 
 
@@ -230,13 +230,13 @@ def test_each_transaction_has_one_outcome_under_reordered_requests(seed: int) ->
         last = before.ended or before
         change: Change = rng.choice(
             [
-                commands.TakeOver(60_000, ProducerId(100 + number)),
+                commands.TakeOverId(60_000, ProducerId(100 + number)),
                 commands.Enlist(known.producer_id, known.epoch, (PLACE,)),
                 commands.Enlist(known.producer_id, known.epoch, (), ("group",)),
                 commands.End(known.producer_id, known.epoch, rng.random() < 0.5, ProducerId(0), rng.random() < 0.1),
                 commands.Abort(ProducerId(0)),
-                commands.Finish(known.producer_id, known.epoch),
-                commands.Finish(last.producer_id, last.epoch),
+                commands.MarkComplete(known.producer_id, known.epoch),
+                commands.MarkComplete(last.producer_id, last.epoch),
             ]
         )
         (result,) = log.put(("billing", change))
@@ -251,7 +251,7 @@ def test_each_transaction_has_one_outcome_under_reordered_requests(seed: int) ->
                 assert fates.setdefault((last.producer_id, last.epoch), last.commit) == last.commit
             assert before.is_of(last.producer_id, last.epoch), "only its user ends it, or who takes it over"
         if before.state.is_ending and after is not before:
-            assert isinstance(change, commands.Finish), "it is forgotten before all parts knew"
+            assert isinstance(change, commands.MarkComplete), "it is forgotten before all parts knew"
         seen.append(after)
         if rng.random() < 0.1:
             log.machine = restarted(log.machine)

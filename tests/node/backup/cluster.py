@@ -25,14 +25,14 @@ from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry
 from raftmq.core.metadata import events
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 from raftmq.errors import NotReady, UnknownPartition
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.file_format import Manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.restore_writer import fill, plan_restore
 from raftmq.node.io_interfaces import SnapshotEntries
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.settings import TopicSettings
 from raftmq.testing.sim.world.memory_store import MemoryStore
@@ -74,7 +74,7 @@ class MetadataWriter:
 
     def add(self, *happened: events.Event) -> None:
         self.entries.append(
-            seal(
+            build_entry(
                 previous_chain=self.entries[-1].chain if self.entries else CHAIN_START,
                 index=LogIndex(len(self.entries) + 1), term=Term(1), kind=EntryKind.COMMAND, version=events.VERSION,
                 base_offset=Offset(0), count=0, log_tick=0, wall_ms=0, inline=events.encode(happened),
@@ -94,8 +94,8 @@ class Running:
         self.silent = False
         """No node gives one."""
 
-    def _copies(self, node: int) -> LogCopies:
-        return LogCopies(self.world.nodes[NodeId(node)].replicas, Disk(self.world, node), 1 << 40)
+    def _copies(self, node: int) -> BackupReader:
+        return BackupReader(self.world.nodes[NodeId(node)].replicas, Disk(self.world, node), 1 << 40)
 
     async def log_end(self, group_id: int) -> int:
         if group_id == CONTROLLER_GROUP:

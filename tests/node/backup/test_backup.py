@@ -16,7 +16,7 @@ from raftmq.errors import NotReady
 from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup, read_manifest
 from raftmq.node.backup.restore_writer import plan_restore
-from raftmq.node.controller.cluster_bootstrap import Formation
+from raftmq.node.controller.cluster_bootstrap import ClusterIdentity
 from raftmq.node.partition.leader.append import Ack
 from raftmq.node.partition.log_maintenance import Retention
 from tests.node.backup.cluster import (
@@ -231,7 +231,7 @@ async def test_restore_plan_records_the_time_of_the_restore(tmp_path: Path) -> N
     await back_up(source, tmp_path / "b")
     backup = open_backup(tmp_path / "b")
     formation = plan_restore(backup, config(1, 2, 3), RESTORE_ID).formation
-    assert Formation.decode(formation.encode()).restored_ms == RESTORED_MS
+    assert ClusterIdentity.decode(formation.encode()).restored_ms == RESTORED_MS
 
 
 async def test_backup_check_detects_damage_in_any_file(tmp_path: Path) -> None:

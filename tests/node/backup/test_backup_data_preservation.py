@@ -13,9 +13,9 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import NotReady
 from raftmq.internal.v1.restore_point_pb2 import RestorePoint, StoredGroup
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.bucket.chain import Chain, Contents
+from raftmq.node.backup.bucket.chain import Chain, RestorePointContents
 from raftmq.node.backup.bucket.encoding import Key
-from raftmq.node.backup.bucket.expiry import Expiry
+from raftmq.node.backup.bucket.expiry import ChainExpiry
 from raftmq.node.backup.file_format import LostRecords
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.log_copier import LogCopier
@@ -42,7 +42,7 @@ async def test_backup_expiry_keeps_a_damaged_old_backup_if_the_newer_one_lacks_r
     old = await bucket.take(backup)
     new = await bucket.take(backup)
     bucket.store.objects[old.key] = b"damaged"
-    monkeypatch.setattr(Expiry, "_check", AsyncMock(return_value=(gap(1, 2),) * has_gap))
+    monkeypatch.setattr(ChainExpiry, "_verify_restore_point", AsyncMock(return_value=(gap(1, 2),) * has_gap))
     for _ in range(2):
         bucket.now_ms += MINUTE_MS
         await backup.expire()
@@ -58,7 +58,7 @@ def test_backup_can_repair_a_lost_log_range_only_if_it_holds_at_least_one_of_its
     first: int, last: int, holds: bool
 ) -> None:
     chain = Chain(Mock(), groups={1: StoredGroup(first_index=10, last_index=50)}, lost={1: (gap(20, 29), gap(30, 39))})
-    assert Contents(chain, RestorePoint(), {}).holds(gap(first, last)) == holds
+    assert RestorePointContents(chain, RestorePoint(), {}).holds(gap(first, last)) == holds
 
 
 @pytest.mark.parametrize("source", ["directory", "bucket"])

@@ -15,10 +15,10 @@ from raftmq.errors import DataLoss
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.chain import Chain
-from raftmq.node.backup.bucket.layout import AmbiguousPoint, choose
+from raftmq.node.backup.bucket.layout import AmbiguousPoint, choose_restore_point
 from raftmq.node.backup.bucket.objects import ChainObjects
 from raftmq.node.backup.bucket.writer import PointWriter
-from raftmq.node.backup.restore_writer import check_room, plan_restore
+from raftmq.node.backup.restore_writer import check_disk_space, plan_restore
 from raftmq.node.io_interfaces import SnapshotEnd, SnapshotState, StorageRefused
 from raftmq.node.object_store.interface import StoreUnavailable
 from raftmq.node.object_store.retrying import RetryingStore
@@ -59,7 +59,7 @@ async def test_diverged_clusters_sharing_a_bucket_do_not_expire_each_others_back
         await backup.expire()
     assert (backup.histories, bool(bucket.problems)) == (2, True)
     with pytest.raises(AmbiguousPoint) as caught:
-        choose(await bucket.points())
+        choose_restore_point(await bucket.points())
     assert set(caught.value.choices) == set(last.values())
     for value, point in last.items():
         assert (await bucket.payloads(point)).count(value) == 3
@@ -176,6 +176,6 @@ async def test_restore_space_check_sums_all_nodes_on_one_file_system(tmp_path: P
     plan = plan_restore(backup, config(1, 2, 3), RESTORE_ID)
     directories = {NodeId(n): tmp_path / f"a/{n}" for n in (1, 2)}
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    check_room(backup, plan, directories)
+    check_disk_space(backup, plan, directories)
     with pytest.raises(StorageRefused):
-        check_room(backup, plan, directories | {NodeId(3): tmp_path / "3"})
+        check_disk_space(backup, plan, directories | {NodeId(3): tmp_path / "3"})

@@ -18,7 +18,7 @@ from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 
 pytestmark = pytest.mark.extended
 
-ID = layout.new_id(1_800_000_000_123, Random(1))
+ID = layout.new_point_id(1_800_000_000_123, Random(1))
 KEYS = (f"chains/a/{ID}/points/{ID}.25.incomplete", f"chains/a/{ID}/packs/{ID}.00000001")
 KEY = Key(bytes(32))
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.expiry import expired_chains
-from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose
+from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose_restore_point
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 from raftmq.node.object_store.interface import StoreUnavailable
 from raftmq.node.replica.snapshots.backup_reader import AT_ONCE
@@ -239,13 +239,13 @@ async def test_backup_starts_a_new_chain_when_the_clock_is_set_back(bucket: Buck
     point = await bucket.take(backup)
     assert (point.is_full, point.began_ms, backup.last_complete_ms) == (True, bucket.now_ms, bucket.now_ms)
     with pytest.raises(AmbiguousPoint) as caught:
-        choose(await bucket.points(), now_ms=bucket.now_ms)
+        choose_restore_point(await bucket.points(), now_ms=bucket.now_ms)
     assert caught.value.choices == (point, stale)
-    assert choose([stale], now_ms=bucket.now_ms) == stale
+    assert choose_restore_point([stale], now_ms=bucket.now_ms) == stale
 
 
 def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: int = 0, complete: bool = True) -> Point:
-    chain, name = (layout.new_id(NOW_MS + one * MINUTE_MS, Random(1)) for one in (chain_minute, minute))
+    chain, name = (layout.new_point_id(NOW_MS + one * MINUTE_MS, Random(1)) for one in (chain_minute, minute))
     return Point(f"chains/{cluster}/{chain}", name, minutes * MINUTE_MS, complete)
 
 
@@ -258,15 +258,17 @@ def test_old_backups_expire_only_once_a_newer_chain_has_a_complete_backup_past_t
 
 def test_restore_by_time_picks_the_newest_point_that_ended_by_then() -> None:
     points = [point(0), point(1, 1, minutes=5), point(2, minutes=1)]
-    assert [choose(points, NOW_MS + minute * MINUTE_MS) for minute in (0, 2, 3, 9)] == [points[n] for n in (0, 0, 2, 2)]
+    assert [choose_restore_point(points, NOW_MS + minute * MINUTE_MS) for minute in (0, 2, 3, 9)] == [
+        points[n] for n in (0, 0, 2, 2)
+    ]
     for at_ms, point_id in ((NOW_MS - 1, None), (None, "unknown")):
         with pytest.raises(NoBackup):
-            choose(points, at_ms, point_id)
+            choose_restore_point(points, at_ms, point_id)
 
 
 @pytest.mark.parametrize("newest", [point(1, complete=False), point(1, 1, "b")], ids=["incomplete", "other cluster"])
 def test_restore_needs_an_explicit_restore_point_if_the_newest_is_incomplete_or_another_clusters(newest: Point) -> None:
     with pytest.raises(AmbiguousPoint) as caught:
-        choose([point(0), newest])
+        choose_restore_point([point(0), newest])
     assert caught.value.choices == (point(0), newest)
-    assert choose([point(0), newest], point_id=newest.id) == newest
+    assert choose_restore_point([point(0), newest], point_id=newest.id) == newest

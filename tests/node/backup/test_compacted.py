@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentSummary
 from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline_reader import open_data_directory
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
 from tests.support.backup.restoring import restore
@@ -21,7 +21,7 @@ from tests.support.replica.trimming import TRIM_INTERVAL
 
 pytestmark = pytest.mark.extended
 
-COMPACTION = Compaction(delete_retention_ms=60_000)
+COMPACTION = CompactionSettings(delete_retention_ms=60_000)
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ async def test_offline_backup_of_a_stopped_node_includes_its_compacted_segment(
     source, table = compacted
     await back_up(source, tmp_path / "b")
     restore(tmp_path / "b", tmp_path / "n1")
-    assert verify(tmp_path / "n1").is_sound
+    assert verify(tmp_path / "n1").has_no_errors
     with open_data_directory(tmp_path / "n1") as found:
         await BackupJob(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
     assert check(tmp_path / "again").is_sound
@@ -105,6 +105,6 @@ async def test_offline_backup_of_a_stopped_node_includes_its_compacted_segment(
     assert {new.check(number) for number in new.world.nodes} == {table.check(1)}
 
 
-def _segment(found: SegmentRow | None) -> SegmentRow:
+def _segment(found: SegmentSummary | None) -> SegmentSummary:
     assert found is not None
     return found

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from raftmq.node.backup.bucket.encoding import Key
-from raftmq.node.backup.bucket.expiry import Expiry
+from raftmq.node.backup.bucket.expiry import ChainExpiry
 from raftmq.node.object_store.interface import ObjectStoreError
 from tests.node.backup.cluster import running
 from tests.support.backup.backup import produce
@@ -35,7 +35,7 @@ async def test_expiry_keeps_a_needed_chain_whichever_read_fails(bucket, fault, r
         bucket.store.objects = before.copy()
         with pytest.MonkeyPatch.context() as patch, suppress(ObjectStoreError):
             hits = fail_one_read(patch, bucket.store, fault, number)
-            await Expiry(bucket.store, KEY, bucket.problems.append).expire(old.history, bucket.now_ms + MINUTE_MS)
+            await ChainExpiry(bucket.store, KEY, bucket.problems.append).expire(old.history, bucket.now_ms + MINUTE_MS)
         assert before.items() <= bucket.store.objects.items(), hits
         if not hits:
             break

@@ -19,7 +19,7 @@ from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.source import SourceTopic
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose
+from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose_restore_point
 from raftmq.node.backup.file_format import read_parts
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotState
@@ -51,7 +51,7 @@ def restored(original: Cluster, bucket: Bucket, point: Point) -> Iterator[Cluste
     cluster = Cluster(nodes=1)
     cluster._cluster.close()
     cluster._cluster = restored_cluster(original._cluster, original.run(bucket.download(point)), 1)
-    cluster._process = cluster._cluster.client_process("user")
+    cluster._client_process = cluster._cluster.client_process("user")
     with cluster:
         yield cluster
 
@@ -171,5 +171,5 @@ def test_restored_cluster_starts_its_own_backup_chain_beside_the_original(bucket
         with restored(cluster, bucket, original) as new:
             point = call(new, lambda client: take(bucket, client))
         with pytest.raises(AmbiguousPoint) as caught:
-            choose(cluster.run(bucket.points()))
+            choose_restore_point(cluster.run(bucket.points()))
     assert (point.is_full, caught.value.choices) == (True, (original, point))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.node.backup.job import BackupJob
-from raftmq.node.controller.cluster_bootstrap import known_formation
+from raftmq.node.controller.cluster_bootstrap import stored_cluster_identity
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from tests.support.tiering import VALUES, TieredCluster, new_cluster
@@ -81,7 +81,7 @@ def test_retention_and_ttls_of_restored_records_count_from_when_the_restored_clu
         for node in map(cluster.nodes.get, early):
             replicas = node.node_core.replicas.groups.values()
             assert all(replica.extents.restored_ms >= node.clock.wall_ms() for replica in replicas)
-        cluster.start = lambda: [cluster.start_again(node) for node in cluster.nodes.values()]
+        cluster.start = lambda: [cluster.restart_if_stopped(node) for node in cluster.nodes.values()]
         new = TieredCluster(cluster)
         new.wait(10)
         for node in cluster.nodes.values():
@@ -112,6 +112,8 @@ def test_restored_node_that_starts_late_records_the_same_restore_time_as_its_pee
                 cluster.nodes[number].boot()
             cluster.run(20_000_000)
         for node in cluster.nodes.values():
-            assert began_ms < known_formation(node.store, cluster.config.cluster).restored_ms < began_ms + 10_000
+            assert (
+                began_ms < stored_cluster_identity(node.store, cluster.config.cluster).restored_ms < began_ms + 10_000
+            )
     finally:
         cluster.close()

@@ -35,7 +35,7 @@ async def test_deduplication_ids_paged_to_disk_survive_online_and_offline_backup
 
     world = source.world
     leader = world.group(world.elect())
-    body = commands.encode(commands.PageCommand())
+    body = commands.encode(commands.PageStateCommand())
     stamp = leader.stamp(world.time.tick(), leader.machine.wall_ms)
     leader.propose_command(Proposal(commands.PAGE_VERSION, 0, body, stamp=stamp), lambda _: None)
     produce(source, b"x")
@@ -43,7 +43,7 @@ async def test_deduplication_ids_paged_to_disk_survive_online_and_offline_backup
     assert format_of(tmp_path / "paged") == PAGED_FORMAT
 
     restore(tmp_path / "paged", tmp_path / "n1")
-    assert verify(tmp_path / "n1").is_sound
+    assert verify(tmp_path / "n1").has_no_errors
     with open_data_directory(tmp_path / "n1") as found:
         await BackupJob(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
     assert check(tmp_path / "again").is_sound

@@ -16,10 +16,10 @@ from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import make_batch
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.node.backup.backup_reader import open_backup
-from raftmq.node.backup.file_format import DamagedBackup, NoBackup, path_of
+from raftmq.node.backup.file_format import DamagedBackup, NoBackup, group_file_path
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.parquet_export import export_topic
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.backup.cluster import NOW_MS, TOPIC, back_up, running
 from tests.node.backup.transacting import LEDGER, TransactingCluster
@@ -71,7 +71,7 @@ async def test_parquet_export_of_a_compacted_topic_has_compacted_and_newer_recor
         node.maintenance.compactor.little_ms = 0
     for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
         write(key, value)
-    world.compact(Compaction(includes_newest=True))
+    world.compact(CompactionSettings(includes_newest=True))
     assert world.run(8 * TRIM_INTERVAL, lambda: settled(world) and world.group(2).compaction_state.segment is not None)
     write(b"b", b"4")
     assert (await back_up(source, tmp_path / "b")).has_bases
@@ -85,7 +85,7 @@ def test_parquet_export_keeps_headers_nulls_and_timestamps_of_both_batch_formats
     )
     native = make_batch(records.records)
     kafka = kafka_batch.read_batch(
-        b"".join(kafka_batch.write_batch(types_pb2.StoredBatch(header=native.header), records))
+        b"".join(kafka_batch.encode_stored_batch(types_pb2.StoredBatch(header=native.header), records))
     )
     kafka.header.keeps_nulls = True
 
@@ -113,7 +113,7 @@ async def test_failed_parquet_export_leaves_no_file(tmp_path: Path) -> None:
     await back_up(source, tmp_path / "b")
     with pytest.raises(NoBackup):
         query(tmp_path / "b", "unknown", "value")
-    file = path_of(tmp_path / "b", 1)
+    file = group_file_path(tmp_path / "b", 1)
     file.write_bytes(file.read_bytes()[:-1])
     with pytest.raises(DamagedBackup):
         query(tmp_path / "b", TOPIC, "value")

@@ -77,7 +77,7 @@ def test_restore_plan_is_deterministic_and_its_cluster_id_is_unique() -> None:
     cluster = config(1, 2, 3)
     mine = planned(known, cluster)
     assert planned(known, cluster) == mine
-    assert mine.formation.is_named("new")
+    assert mine.formation.has_cluster_name("new")
     others = [
         planned(known, cluster, "two"),
         planned(known, config(1, 2, 3, name="other")),

@@ -11,7 +11,7 @@ from raftmq.core.metadata import events
 from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.file_format import DamagedBackup
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.node.backup.cluster import config, disable_backup_retries, restored, running, started
 from tests.node.backup.transacting import RestoredCluster, TransactingCluster
@@ -83,7 +83,7 @@ async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(buck
     table = Table(world)
     sizes = []
     for seed, compacts in enumerate((True, False, True)):
-        world.compact(Compaction(delete_retention_ms=60_000, min_lag_ms=0 if compacts else 10**9))
+        world.compact(CompactionSettings(delete_retention_ms=60_000, min_lag_ms=0 if compacts else 10**9))
         fill(table, world.elect(), Random(seed), 60 if compacts else 1, keys=50)
         world.run(4 * TRIM_INTERVAL)
         assert settled(world)

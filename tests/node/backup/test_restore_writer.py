@@ -13,7 +13,7 @@ from raftmq.node.backup.file_format import NoBackup
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.backup.restore_writer import UNFINISHED, check_restore_id, new_restore_id
-from raftmq.node.controller.cluster_bootstrap import known_formation
+from raftmq.node.controller.cluster_bootstrap import stored_cluster_identity
 from raftmq.node.io_interfaces import StorageRefused
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
@@ -46,7 +46,7 @@ def test_restored_data_directory_passes_verify_and_belongs_to_a_cluster(
     assert [replica.next_offset for replica in report.replicas] == [0, 1]
     store = RocksStore(directory, node=ONE)
     try:
-        assert known_formation(store, "new") is not None
+        assert stored_cluster_identity(store, "new") is not None
         assert not store.identity.suspect
     finally:
         store.close()
@@ -93,7 +93,7 @@ async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, t
         == [1]
     )
     assert again.manifest.files[1].last_index == before.manifest.files[1].last_index + 1
-    assert verify(tmp_path / "n1").is_sound, "nothing is changed on it"
+    assert verify(tmp_path / "n1").has_no_errors, "nothing is changed on it"
     for wrong in (tmp_path / "nowhere", tmp_path):
         with pytest.raises(StorageRefused), open_data_directory(wrong):
             pass

@@ -14,10 +14,10 @@ from raftmq.cli.backup_location import LocalBackup
 from raftmq.cli.commands.backup import verify
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.queue_groups import QueueGroupSet
-from raftmq.core.partition.queues.commands import Routed, Settle, SettleKind
+from raftmq.core.partition.queues.commands import MarkDeadLettersRouted, Settle, SettleKind
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.node.backup.backup_reader import check, open_backup
-from raftmq.node.backup.file_format import CUT_FORMAT, MANIFEST, Manifest, path_of
+from raftmq.node.backup.file_format import CUT_FORMAT, MANIFEST, Manifest, group_file_path
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.settings import QueueSettings
@@ -152,7 +152,7 @@ async def test_backup_includes_a_message_that_is_moved_to_a_dead_letter_topic_mi
         lease, offset = cluster.lease()
         cluster.logs[JOBS].queue(Settle(QUEUE, lease, SECRET, SettleKind.PARK, [offset]))
         cluster.logs[LEDGER[0]].append(batch_of("copy"))
-        cluster.logs[JOBS].queue(Routed(QUEUE, [offset], remove=True))
+        cluster.logs[JOBS].queue(MarkDeadLettersRouted(QUEUE, [offset], remove=True))
         cluster.enlist("a", row, JOBS)
         cluster.write(row, JOBS, "next job")
         cluster.decide("a", row)
@@ -203,7 +203,7 @@ async def test_backup_verification_detects_a_truncated_log_tail_file(tmp_path: P
     cluster.clients = [cluster.client("a", keeps_epoch=False)]
     tail, *_ = (await back_up(cluster, tmp_path)).tails
     assert check(tmp_path).is_sound
-    path = path_of(tmp_path, GroupId(tail.group), is_tail=True)
+    path = group_file_path(tmp_path, GroupId(tail.group), is_tail=True)
     path.write_bytes(path.read_bytes()[:-1])
     assert check(tmp_path).is_damaged
 

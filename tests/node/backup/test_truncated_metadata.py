@@ -21,7 +21,7 @@ from raftmq.errors import PreconditionFailed, Unavailable
 from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.file_format import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
 from raftmq.node.backup.restore_writer import plan_restore
-from raftmq.node.io_interfaces import Anchor, SnapshotEntries, SnapshotHead
+from raftmq.node.io_interfaces import LogAnchor, SnapshotEntries, SnapshotHead
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.transport.snapshot_codec import encode_part
 from tests.node.backup.cluster import RESTORE_ID, TOPIC, Running, back_up, config, disk, restored, running, started
@@ -72,7 +72,7 @@ class Truncating(Running):
             return
         removed = self.metadata.entries[self.start - 2]
         kept = self.metadata.entries[self.start - 1 :]
-        anchor = Anchor(removed.term, removed.chain) if self.start > 1 else Anchor()
+        anchor = LogAnchor(removed.term, removed.chain) if self.start > 1 else LogAnchor()
         meta = SnapshotMeta(kept[-1].index, kept[-1].term, Membership(frozenset({disk(1)})))
         head = SnapshotHead(meta, kept[-1].chain, self.start, anchor, self.start)
         state = OutgoingSnapshot(Generation(1), head, self.replayed().all_rows()).state_parts(part_bytes=100)

@@ -32,14 +32,14 @@ from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind, Membership, SnapshotMeta
-from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_marker
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.batch import CheckedBatch, as_transactional, check_batch, make_batch, transaction_marker
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.state_machine_factory import new_machine
 from raftmq.core.transactions import commands as transactions
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
-from raftmq.node.io_interfaces import Anchor, BatchRow, SnapshotEntries, SnapshotHead, SnapshotPart
+from raftmq.node.io_interfaces import BatchRow, LogAnchor, SnapshotEntries, SnapshotHead, SnapshotPart
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.v1 import types_pb2
@@ -71,7 +71,7 @@ class Log:
     def add(
         self, kind: EntryKind, version: int, inline: bytes, payload: bytes = b"", count: int = 0
     ) -> Sequence[object]:
-        entry = seal(
+        entry = build_entry(
             previous_chain=self.entries[-1].chain if self.entries else CHAIN_START,
             index=LogIndex(len(self.entries) + 1),
             term=Term(1),
@@ -91,7 +91,7 @@ class Log:
         self.add(EntryKind.DATA, batch.version, batch.header_bytes, batch.payload, batch.count)
 
     def command(self, command: commands.PartitionCommand) -> Sequence[object]:
-        return self.add(EntryKind.COMMAND, commands.version_of(command), commands.encode(command))
+        return self.add(EntryKind.COMMAND, commands.required_entry_version(command), commands.encode(command))
 
     def queue(self, op: queues.QueueOp) -> object:
         return self.command(queues.QueueCommand((op,)))[0]
@@ -102,10 +102,10 @@ class Log:
 
     def state(self) -> list[SnapshotPart]:
         end = self.entries[-1]
-        anchor = Anchor()
+        anchor = LogAnchor()
         if self.start > 1:
             last = self.entries[self.start - 2]
-            anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
+            anchor = LogAnchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
         meta = SnapshotMeta(end.index, end.term, Membership(frozenset({disk(1)})))
         head = SnapshotHead(meta, end.chain, self.start, anchor, self.start)
         return [head, *OutgoingSnapshot(Generation(1), head, self.machine.all_rows()).state_parts()]
@@ -152,7 +152,7 @@ class TransactingCluster:
     def change(self, name: str, change: transactions.Change) -> Transaction:
         command = transactions.Changes(((name, change),))
         log = self.logs[COORDINATORS[sum(name.encode()) % 2]]
-        (row,) = log.add(EntryKind.COMMAND, transactions.version_of(command), transactions.encode(command))
+        (row,) = log.add(EntryKind.COMMAND, transactions.format_version_of(command), transactions.encode(command))
         assert isinstance(row, Transaction), row
         return row
 
@@ -161,7 +161,7 @@ class TransactingCluster:
         return ProducerId(self._last_producer_id)
 
     def take_over(self, name: str) -> Transaction:
-        return self.change(name, transactions.TakeOver(60_000, self.new_producer_id()))
+        return self.change(name, transactions.TakeOverId(60_000, self.new_producer_id()))
 
     def enlist(self, name: str, row: Transaction, group: int, consumer_group: str = "") -> None:
         parts = ((), (consumer_group,)) if consumer_group else ((key_of(group),), ())
@@ -169,7 +169,7 @@ class TransactingCluster:
 
     def write(self, row: Transaction, group: int, effect: str) -> None:
         transaction = types_pb2.Transaction(producer_id=row.producer_id, producer_epoch=row.epoch)
-        self.logs[group].append(in_transaction(batch_of(effect), transaction))
+        self.logs[group].append(as_transactional(batch_of(effect), transaction))
 
     def lease(self) -> tuple[LeaseId, int]:
         granted = self.logs[JOBS].queue(queues.Grant(QUEUE, "worker", 1, SECRET))
@@ -178,7 +178,7 @@ class TransactingCluster:
 
     def change_group(self, consumer_group: str, change: groups.Change) -> None:
         command = groups.Changes(((consumer_group, change),))
-        self.logs[OFFSETS].add(EntryKind.COMMAND, groups.version_of(command), groups.encode(command))
+        self.logs[OFFSETS].add(EntryKind.COMMAND, groups.required_entry_version(command), groups.encode(command))
 
     def commit_offset(self, row: Transaction, consumer_group: str, group: int, offset: int) -> None:
         offsets = ((key_of(group), Position(offset)),)
@@ -201,7 +201,7 @@ class TransactingCluster:
 
     def finish(self, name: str, row: Transaction) -> Transaction:
         assert row.ended is not None
-        return self.change(name, transactions.Finish(row.ended.producer_id, row.ended.epoch, row.ended.number))
+        return self.change(name, transactions.MarkComplete(row.ended.producer_id, row.ended.epoch, row.ended.number))
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
@@ -234,7 +234,7 @@ class TransactingCluster:
         """Do something in a transaction, and return the name of the effect."""
         if group == JOBS:
             lease, offset = self.lease()
-            self.logs[JOBS].queue(queues.Reserve(QUEUE, lease, SECRET, [offset], row.producer_id, row.epoch))
+            self.logs[JOBS].queue(queues.AckInTransaction(QUEUE, lease, SECRET, [offset], row.producer_id, row.epoch))
             return f"job {offset}"
         if group == OFFSETS:
             self.commit_offset(row, transaction, JOBS, 1)
@@ -300,7 +300,7 @@ class RestoredCluster:
     def _add_partition(self, machine: PartitionMachine, entries: Sequence[LogEntry]) -> None:
         assert machine.last_stable_offset == machine.next_offset
         batches = [BatchRow.of(entry) for entry in entries if entry.kind is EntryKind.DATA]
-        seen = list(filter(BatchFilter(machine.transactions).is_seen, batches))
+        seen = list(filter(BatchFilter(machine.transactions).is_stored_batch_visible, batches))
         self.effects |= {types_pb2.BatchHeader.FromString(batch.header).message_id for batch in seen} - {""}
         if (jobs := machine.queues.groups.get(QUEUE)) is not None:
             assert not jobs.leases.reserved_records

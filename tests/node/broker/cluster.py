@@ -27,9 +27,9 @@ from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Store
-from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.services import register_services
 from raftmq.testing.sim.world.memory_store import MemoryStore
@@ -114,9 +114,9 @@ async def running(
             await node.server.stop(0)
 
 
-def no_copies() -> LogCopies:
+def no_copies() -> BackupReader:
     """Return a stand-in for hosts that have no logs to copy."""
-    return LogCopies(cast(ReplicaManager, FakeReplicas()), cast(LogReader, None), 1)
+    return BackupReader(cast(ReplicaManager, FakeReplicas()), cast(LogReader, None), 1)
 
 
 def services(
@@ -146,7 +146,7 @@ def services(
         rollout=PolicyRollout(cluster),
         coordinator=coordinator,
         transactions=transactions_of(host, coordinator, cluster, clock),
-        activity=Activity(host.replicas, host, cluster, coordinator, clock),
+        activity=ActivitySampler(host.replicas, host, cluster, coordinator, clock),
         routed=RoutingCounts(),
         nodes=nodes,
         queue_watches=QueueWatches(view, forwarder),

@@ -27,16 +27,16 @@ from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
 from raftmq.core.metadata.topics import GROUPS_TOPIC, AlterTopic, CreateTopic
-from raftmq.core.metadata.users import set_secret
+from raftmq.core.metadata.users import set_cluster_secret
 from raftmq.core.records.batch import CheckedBatch, PlainRecords, merge_records
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NoLeader, NotLeader, NotReady, RaftmqError, UnknownOperation
 from raftmq.node.controller.proposal_batching import Decide
-from raftmq.node.controller.recovery import Recovery
+from raftmq.node.controller.recovery import QuorumRecovery
 from raftmq.node.coordinator.group_coordinator import Coordinator
-from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionMarkers
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.io_interfaces import BatchRow, DiskLevel
+from raftmq.node.io_interfaces import BatchRow, DiskSpaceLevel
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done
 from raftmq.node.partition.leader.transactions import Enlistment
 from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds, Visibility
@@ -51,7 +51,7 @@ from raftmq.v1 import types_pb2
 
 CLUSTER_ID = "0123456789abcdef0123456789abcdef"
 TERM = Term(7)
-NO_RECOVERY = cast(Recovery, None)
+NO_RECOVERY = cast(QuorumRecovery, None)
 NO_REPAIRER = cast(Repairer, None)
 """For services of which nobody asks for one."""
 
@@ -197,8 +197,8 @@ class FakeHost(FakeReplicas):
     def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
         return None
 
-    def disk_level_of(self, node: NodeId) -> DiskLevel:
-        return DiskLevel.LOW if node == 2 else DiskLevel.AMPLE
+    def disk_level_of(self, node: NodeId) -> DiskSpaceLevel:
+        return DiskSpaceLevel.LOW if node == 2 else DiskSpaceLevel.AMPLE
 
     def leads(self, group_id: GroupId) -> bool:
         self.on_leader_asked(group_id)
@@ -331,10 +331,10 @@ class FakeUpgrade:
     """Reports `held` as the hold on the cluster version until `finish` is called."""
 
     def __init__(self) -> None:
-        self.held: feature_gates.Hold | None = None
+        self.held: feature_gates.UpgradeHold | None = None
         self.finished: list[tuple[int, bool]] = []
 
-    def hold_reason(self) -> feature_gates.Hold | None:
+    def hold_reason(self) -> feature_gates.UpgradeHold | None:
         return self.held
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
@@ -399,7 +399,7 @@ class FakeCluster:
         pass
 
     async def ensure_secret(self, timeout_ms: int) -> None:
-        await self.decide(lambda image: set_secret(image, b"secret"), timeout_ms)
+        await self.decide(lambda image: set_cluster_secret(image, b"secret"), timeout_ms)
 
     def preview(self, decide: Decide) -> MetadataImage:
         image = self.image
@@ -588,4 +588,4 @@ def transactions_of(host: Any, groups: Coordinator, cluster: Any, clock: Any) ->
     async def ask(node: NodeId, method: str, request: bytes, timeout_ms: int) -> bytes:
         raise NoLeader(f"node {node} is asked for {method}")
 
-    return TransactionCoordinator(host, TransactionEnds(host, host, groups, ask, cluster), new_id, clock)
+    return TransactionCoordinator(host, TransactionMarkers(host, host, groups, ask, cluster), new_id, clock)

@@ -12,7 +12,7 @@ from raftmq.common.ids import GroupId
 from raftmq.common.rpc_methods import BY_PATH
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
@@ -76,7 +76,7 @@ class Queues(Nodes):
     def wait(self, most: int = 100, **fields: Any) -> asyncio.Task[queue_pb2.ReceiveResponse]:
         """Begin a call that waits for messages of "orders"."""
         request = queue_pb2.ReceiveRequest(
-            topic="orders", group="workers", max_messages=most, max_wait=milliseconds(60_000), **fields
+            topic="orders", group="workers", max_messages=most, max_wait=duration_from_ms(60_000), **fields
         )
         process = self.process(self.lead)
         task = process.loop.create_task(self.calling("Queue/Receive", request))

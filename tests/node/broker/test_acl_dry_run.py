@@ -22,7 +22,7 @@ class DryRunRecorder:
         self.acl_dry_run = AclDryRun(lambda: self.rules, lambda: self.now)
 
     def look(self, method: str, request: object, caller: Caller = BILLING) -> None:
-        self.acl_dry_run.record_missing(METHODS[method], request, caller)
+        self.acl_dry_run.record_missing_permissions(METHODS[method], request, caller)
 
     @property
     def missing(self) -> list[Rule]:

@@ -22,7 +22,7 @@ from raftmq.client._net import login
 from raftmq.common import rpc_methods
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.sessions import LIFETIME_S
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.core.metadata.quota import ClientQuotaSet
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, QuotaExceeded, Unauthenticated
 from raftmq.node.broker.dispatch import dispatcher
@@ -256,9 +256,9 @@ async def test_scram_login_works_with_plain_grpc_stubs(node: Node) -> None:
 @asynccontextmanager
 async def tls_listener_without_client_certificates(authority: Authority) -> AsyncIterator[int]:
     """Yield the port of a node that enforces ACLs and requests no client certificate in the TLS handshake."""
-    own = authority.issue("node 1", ["localhost"], Use.NODE)
+    own = authority.issue("node 1", ["localhost"], CertificateUsage.NODE)
     async with running(1, authorities=authority.certificate) as (node,):
-        node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+        node.calls.set_admission_policy(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
         credentials = grpc.ssl_server_credentials([(own.key, own.certificate)])
         identification = Identification(node.calls.authenticator, has_tls=True, enforced=True)
         server = ClientServer(

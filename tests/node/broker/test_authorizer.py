@@ -32,7 +32,7 @@ from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
-from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.settings import QueueSettings
 from raftmq.v1 import (
     access_pb2,
@@ -233,13 +233,13 @@ async def test_waiting_fetch_fails_when_its_permission_is_revoked(guarded: Node)
     others.cancel()
     await asyncio.wait({others})
     assert guarded.calls.authorizer is not None
-    assert guarded.calls.authorizer._waiting == {}
+    assert guarded.calls.authorizer._waiting_calls == {}
 
 
 async def test_producer_id_cannot_be_used_by_another_user(guarded: Node) -> None:
     assert guarded.calls.authorizer is not None
     owners = ProducerOwners(lambda: guarded.cluster.image.users.secret, guarded.cluster.ensure_secret)
-    guarded.calls.admit_by(Admission(Authorizer(guarded.calls.authorizer.permissions, owners)))
+    guarded.calls.set_admission_policy(Admission(Authorizer(guarded.calls.authorizer.permissions, owners)))
     allow(guarded, Rule("*", TOPIC, "single", WRITE))
     answer = await called(guarded, "Broker.InitProducer", broker_pb2.InitProducerRequest(count=2), BILLING)
     first = broker_pb2.InitProducerResponse.FromString(answer).producer_id
@@ -317,7 +317,7 @@ async def test_topic_stats_name_the_slowest_consumer_group_among_those_the_calle
         ("seen", "single", 0, Lag(9, 1, 10)),
         ("seen", "orders", 0, Lag(9, 5, 50)),
     ]
-    activity = Activity(
+    activity = ActivitySampler(
         guarded.host.replicas, guarded.host, guarded.cluster, guarded.coordinator, guarded.clock, lags=lambda: lags
     )
     assert [row.slowest_group for row in activity.topics(["single"])] == ["hidden"]
@@ -329,7 +329,7 @@ async def test_connections_show_only_the_consumers_that_the_caller_may_describe(
     activity = ClientActivity("kafka", "10.0.0.7", 5000, lambda _: None)
     for topic in ("orders", "salaries"):
         activity.begin(broker_pb2.FetchRequest(topic=topic))
-    guarded.calls.connections.include([SimpleNamespace(activity=activity)])
+    guarded.calls.connections.add_listener_registry([SimpleNamespace(activity=activity)])
     allow(guarded, Rule("billing", TOPIC, "orders", READ))
     allow(guarded, Rule("billing", Resource.CLUSTER, "*", int(Operation.DESCRIBE)))
 

@@ -13,7 +13,7 @@ from raftmq.client.types import ClusterVersion, VersionHold
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, StoreId
-from raftmq.core.metadata.feature_gates import Hold
+from raftmq.core.metadata.feature_gates import UpgradeHold
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import Unavailable
 from raftmq.node.broker import CallDispatcher, Forwarder
@@ -84,7 +84,7 @@ async def states(world: World, number: int, *topics: str, at: int = 0) -> list[c
 async def test_leader_reports_its_replica_state_and_follower_lag(world: World) -> None:
     [state] = await states(world, 1)
     last = world.group(1).node.last_index
-    assert state.chain_hash == world.group(1).end_chain
+    assert state.chain_hash == world.group(1).end_chain_hash
     assert state.log_bytes > 0
     state.ClearField("chain_hash")
     state.ClearField("log_bytes")
@@ -131,7 +131,7 @@ async def test_cumulative_log_hash_at_an_index_is_the_same_from_memory_and_from_
 async def test_replica_state_query_past_the_log_end_returns_the_log_hash_at_the_commit_index(world: World) -> None:
     [state] = await states(world, 2, at=2**63)
     assert state.chain_index == state.commit_index
-    assert state.chain_hash == world.group(2).end_chain
+    assert state.chain_hash == world.group(2).end_chain_hash
 
 
 async def test_replica_with_an_empty_log_reports_a_log_hash_of_zero() -> None:
@@ -260,12 +260,12 @@ async def test_cluster_version_lists_the_nodes_that_block_an_upgrade(node: Node)
 async def test_describe_cluster_shows_a_postponed_cluster_version_upgrade_until_an_operator_raises_it(
     node: Node,
 ) -> None:
-    node.cluster.upgrade.held = Hold(7, 90_000)
+    node.cluster.upgrade.held = UpgradeHold(7, 90_000)
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
     version = protobuf_conversion.cluster(answer).version
     assert version is not None
     assert version.hold == VersionHold(7, 90_000)
-    node.cluster.upgrade.held = Hold(7, None, (NodeId(2),), (NodeId(3),))
+    node.cluster.upgrade.held = UpgradeHold(7, None, (NodeId(2),), (NodeId(3),))
     checked = await node.operators.RaiseClusterVersion(
         cluster_pb2.RaiseClusterVersionRequest(version=7, validate_only=True)
     )

@@ -12,7 +12,7 @@ import pytest
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.testing.sim.world.cluster import SimCluster
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.node.controller.nodes import Nodes, running
 from tests.protocols.amqp.client import rejection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
@@ -26,8 +26,8 @@ def refusing(cluster: SimCluster) -> set[int]:
 
 def split(cluster: SimCluster, side: set[int]) -> None:
     for inside, outside in product(sorted(side), sorted(cluster.nodes.keys() - side)):
-        cluster.network.cut(inside, outside, Cut.DROP)
-        cluster.network.cut(outside, inside, Cut.DROP)
+        cluster.network.cut(inside, outside, CutMode.DROP)
+        cluster.network.cut(outside, inside, CutMode.DROP)
 
 
 def refuses_within(cluster: Nodes, timeouts: float) -> bool:

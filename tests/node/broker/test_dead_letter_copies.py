@@ -16,14 +16,14 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.users import NO_USERS, Users
-from raftmq.core.partition.queues.commands import Routed
+from raftmq.core.partition.queues.commands import MarkDeadLettersRouted
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.records.batch import check_batch, check_records, decode_records, partition_for_key
 from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL
 from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues import dead_letters
-from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
+from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetterCopier
 from raftmq.node.queues.peek import PeekedRecord, PeekRequest
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, types_pb2
@@ -60,12 +60,12 @@ class Node:
         self.silent: dict[str, asyncio.Event] = {}
         """Topics of dead letters that answer nobody before this happens."""
         self.requests: list[broker_pb2.ProduceRequest] = []
-        self.ops: list[Routed] = []
+        self.ops: list[MarkDeadLettersRouted] = []
         self.was_routed = asyncio.Event()
         self.is_leader = True
         self.looked: list[int] = []
         view: Any = SimpleNamespace(controller=self, replicas=self, image=self.image, queues=self)
-        self.letters = DeadLetters(view, self)
+        self.letters = DeadLetterCopier(view, self)
 
     async def look(self) -> None:
         for queue in self.groups:
@@ -89,7 +89,7 @@ class Node:
     def routed(self, most: int) -> list[PeekedRecord]:
         return self.copied_before[:most]
 
-    async def execute(self, op: Routed, _timeout_ms: int) -> None:
+    async def execute(self, op: MarkDeadLettersRouted, _timeout_ms: int) -> None:
         self.ops.append(op)
         self.was_routed.set()
         self.parked = [one for one in self.parked if one.offset not in op.offsets]

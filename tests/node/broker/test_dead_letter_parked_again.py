@@ -14,7 +14,7 @@ from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.node import wiring
-from raftmq.node.broker.queues.dead_letters import DeadLetters
+from raftmq.node.broker.queues.dead_letters import DeadLetterCopier
 from raftmq.node.queues.request_types import SettleKind
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
@@ -53,7 +53,7 @@ class ManualCopyCluster(Queue):
 
     def copy(self) -> None:
         """Run one copy pass, which leaves messages that are parked during it."""
-        letters = DeadLetters(self.node_core(self.lead).view, self)
+        letters = DeadLetterCopier(self.node_core(self.lead).view, self)
         self.do(self.lead, letters.copy(GROUP, QueueId(self.known.id), OffsetSet()))
 
     async def park_again(self) -> None:
@@ -81,7 +81,7 @@ class DisabledDeadLetters:
 
 @pytest.fixture
 def copied(monkeypatch: pytest.MonkeyPatch) -> Iterator[ManualCopyCluster]:
-    monkeypatch.setattr(wiring, "DeadLetters", DisabledDeadLetters)
+    monkeypatch.setattr(wiring, "DeadLetterCopier", DisabledDeadLetters)
     with formed(ManualCopyCluster()) as cluster:
         yield cluster
 

@@ -5,8 +5,8 @@ from google.protobuf.duration_pb2 import Duration
 
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.errors import InvalidArgument
-from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, answer_within_ms
-from raftmq.node.broker.dispatch.request_validation import duration_ms
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, time_budget_ms
+from raftmq.node.broker.dispatch.request_validation import read_duration_ms
 from raftmq.v1.broker_pb2 import ProduceRequest
 
 
@@ -29,7 +29,7 @@ from raftmq.v1.broker_pb2 import ProduceRequest
 def test_server_side_timeout_is_the_client_deadline_minus_a_safety_margin(
     remaining_ms: float | None, work_ms: int
 ) -> None:
-    assert answer_within_ms(remaining_ms) == work_ms
+    assert time_budget_ms(remaining_ms) == work_ms
 
 
 @pytest.mark.parametrize(
@@ -42,13 +42,13 @@ def test_server_side_timeout_is_the_client_deadline_minus_a_safety_margin(
     ],
 )
 def test_request_durations_are_clamped_to_the_maximum(duration: Duration, milliseconds: int) -> None:
-    assert duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000) == milliseconds
+    assert read_duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000) == milliseconds
 
 
 @pytest.mark.parametrize("duration", [Duration(), Duration(seconds=-1), Duration(nanos=999_999), Duration(nanos=-1)])
 def test_request_durations_below_the_minimum_are_rejected(duration: Duration) -> None:
     with pytest.raises(InvalidArgument) as caught:
-        duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000)
+        read_duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000)
     assert caught.value.field == "timeout"
 
 

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.errors import Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial_results
+from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise, fan_out, is_error, partial_results
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 
@@ -32,8 +32,8 @@ def answers(given: Answers[int, int]) -> Answers[int, int]:
 
 
 async def test_scatter_gather_returns_responses_in_request_order() -> None:
-    assert await fan_out([3, 1, 2], double, complete) == [6, 2, 4]
-    assert await fan_out([], double, complete) == []
+    assert await fan_out([3, 1, 2], double, all_responses_or_raise) == [6, 2, 4]
+    assert await fan_out([], double, all_responses_or_raise) == []
     [(request, error), other] = await fan_out([-2, 1], double, partial_results)
     assert (request, type(error), other) == (-2, Unavailable, (1, 2))
 
@@ -41,7 +41,7 @@ async def test_scatter_gather_returns_responses_in_request_order() -> None:
 async def test_scatter_gather_cancels_pending_requests_once_a_response_meets_its_stop_condition() -> None:
     assert await fan_out([0, 4, 0], double, answers, until=lambda answer: answer == 8) == [(4, 8)]
     with pytest.raises(Unavailable):
-        await fan_out([0, -1], double, complete, until=is_error)
+        await fan_out([0, -1], double, all_responses_or_raise, until=is_error)
     before = asyncio.all_tasks()
     call = asyncio.create_task(fan_out([0, 0], double, answers))
     await asyncio.sleep(0)
@@ -66,14 +66,14 @@ async def test_request_check_in_the_rpc_dispatcher_rejects_unary_forwarded_and_s
 ) -> None:
     """A rejection there applies to unary, forwarded, streamed and internal requests alike."""
     first, second = pair
-    find = CallDispatcher._responders
+    find = CallDispatcher._route_request
 
     def refuse(dispatcher: CallDispatcher, name: str, request: Message) -> object:
         if getattr(request, "topic", "") == "orders":
             raise PreconditionFailed("rejected on entry")
         return find(dispatcher, name, request)
 
-    monkeypatch.setattr(CallDispatcher, "_responders", refuse)
+    monkeypatch.setattr(CallDispatcher, "_route_request", refuse)
     produce = broker_pb2.ProduceRequest(topic="orders", partition=0, records=[types_pb2.Record(value=b"v")])
     fetch = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)
     subscription = broker_pb2.Subscription(topic="orders", partition=0, offset=0)

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records, make_batch
-from raftmq.core.records.compacted_segment import encode_record, record_key, sparse_batches
+from raftmq.core.records.compacted_segment import assemble_sparse_batches, encode_record, record_storage_key
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running
@@ -34,8 +34,11 @@ def log_row(offset: int, *values: bytes) -> BatchRow:
 
 def segment_row(position: int, *found: tuple[int, bytes]) -> BatchRow:
     """Build a row of compacted records for a reader at `position`."""
-    rows = [(record_key(offset), encode_record(types_pb2.Record(value=value), offset, 5)[0]) for offset, value in found]
-    (made,) = sparse_batches(rows, Offset(position))
+    rows = [
+        (record_storage_key(offset), encode_record(types_pb2.Record(value=value), offset, 5)[0])
+        for offset, value in found
+    ]
+    (made,) = assemble_sparse_batches(rows, Offset(position))
     return BatchRow(
         made.first, made.count, LogIndex(0), TERM, made.wall_ms, made.header, made.payload, made.end - made.first
     )  # fmt: skip

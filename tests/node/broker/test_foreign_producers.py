@@ -7,7 +7,7 @@ import pytest
 from raftmq.common.ids import ProducerId
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PreconditionFailed
-from raftmq.node.controller.producer_id_ranges import id_offset, is_foreign
+from raftmq.node.controller.producer_id_ranges import id_offset, is_from_other_cluster
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running
 
@@ -30,5 +30,5 @@ def test_batch_with_the_producer_id_of_another_cluster_is_rejected() -> None:
 
 @pytest.mark.parametrize("mark", [0, 77 << 36])
 def test_owner_mark_does_not_change_which_cluster_a_producer_id_belongs_to(mark: int) -> None:
-    assert not is_foreign(mark | id_offset("east") + 5, "east", 1_001)
-    assert is_foreign(mark | id_offset("west") + 5, "east", 1_001)
+    assert not is_from_other_cluster(mark | id_offset("east") + 5, "east", 1_001)
+    assert is_from_other_cluster(mark | id_offset("west") + 5, "east", 1_001)

@@ -119,7 +119,7 @@ async def test_no_leader_error_arrives_before_the_client_deadline(node: Node, cl
     node.host.on_leader_asked = clock.at_call(3, 55)
     error = await rejection(node.broker.Produce(produce(0), timeout=60))
     assert type(error) is NoLeader  # a bare DEADLINE_EXCEEDED would have no trailers
-    assert not grpc_status.is_bare(error)
+    assert not grpc_status.is_transport_error(error)
     assert error.outcome is Outcome.NOT_APPLIED
 
 
@@ -191,8 +191,8 @@ async def test_hanging_handler_times_out_before_the_client_deadline(pair: Pair, 
     )
     assert (type(written), written.outcome) == (DeadlineExceeded, Outcome.UNKNOWN)
     assert (type(read), read.outcome) == (DeadlineExceeded, Outcome.NOT_APPLIED)
-    assert not grpc_status.is_bare(written)
-    assert not grpc_status.is_bare(read)
+    assert not grpc_status.is_transport_error(written)
+    assert not grpc_status.is_transport_error(read)
 
 
 async def test_call_with_an_expired_deadline_is_not_started(node: Node) -> None:

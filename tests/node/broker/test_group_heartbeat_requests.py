@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import NotReady, Outcome
-from raftmq.node.broker.groups import expect_known, to_member_heartbeat
+from raftmq.node.broker.groups import expect_known_topics, to_member_heartbeat
 from raftmq.v1 import groups_pb2
 
 IDS = {"orders": 7}
@@ -22,7 +22,7 @@ def test_consumer_heartbeat_resolves_owned_partitions_by_topic_id_or_else_by_top
         groups_pb2.TopicPartitions(topic="other", topic_id=9, partitions=[1]),
     )
     assert to_member_heartbeat(request, IDS).owned == {TopicPartition(7, 0), TopicPartition(7, 2), TopicPartition(9, 1)}
-    expect_known(request, IDS)
+    expect_known_topics(request, IDS)
 
 
 def test_consumer_heartbeat_ignores_owned_partitions_of_a_deleted_topic() -> None:
@@ -36,6 +36,6 @@ def test_consumer_heartbeat_naming_a_topic_unknown_to_the_node_fails_as_not_read
         groups_pb2.TopicPartitions(topic="new", partitions=[0]),
     )
     with pytest.raises(NotReady) as refused:
-        expect_known(request, IDS)
+        expect_known_topics(request, IDS)
     assert refused.value.field == "owned[1].topic"
     assert refused.value.outcome is Outcome.NOT_APPLIED

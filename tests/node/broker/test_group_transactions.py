@@ -82,7 +82,7 @@ async def test_offset_fetch_waits_only_for_partitions_with_offsets_in_an_open_tr
         refused.append(error)
         await end(node, commit=False)
 
-    monkeypatch.setattr(LeaderRetry, "wait_after", wait)
+    monkeypatch.setattr(LeaderRetry, "back_off_or_raise", wait)
     assert [one.offset for one in (await fetched(node)).offsets] == [5, 5], "the call waits for the end"
     assert list(map(type, refused)) == [NotReady]
 

@@ -113,6 +113,6 @@ async def test_health_is_not_serving_while_the_node_is_cut_off(node: Node, healt
     watched = health.Watch(health_request(""))
     assert (await watched.read()).status == SERVING
     for rejection, status in (("cut off", NOT_SERVING), ("", SERVING)):
-        node.calls.connections.set_rejection(rejection)
+        node.calls.connections.set_rejection_reason(rejection)
         assert (await watched.read()).status == status
         assert (await health.Check(health_request(""))).status == status

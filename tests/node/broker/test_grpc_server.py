@@ -184,7 +184,7 @@ async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(n
 async def test_every_method_has_acceptors(node: Node) -> None:
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
     await server.start()
-    assert set(server._acceptors._counts) == {*node.calls.methods, *node.calls.streams}
+    assert set(server._acceptors._count_by_method) == {*node.calls.methods, *node.calls.streams}
     await server.stop(0)
 
 
@@ -213,7 +213,7 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
         while slots.unstarted + server._interceptor.in_flight < len(flood):
             await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         assert slots.unstarted > len(flood) // 2
-        assert grpc_acceptors.ACCEPTORS < server._acceptors._counts[PRODUCE] <= grpc_acceptors.ACCEPTORS_MAX
+        assert grpc_acceptors.ACCEPTORS < server._acceptors._count_by_method[PRODUCE] <= grpc_acceptors.ACCEPTORS_MAX
         await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         with capture_logs() as logs:
             await server.stop(0)
@@ -364,7 +364,7 @@ async def test_grpc_server_shutdown_lets_a_produce_in_flight_finish_and_refuses_
     assert (await call).receipt.count == 1
     await stopping
     error = await rejection(node.broker.Produce(produce(), timeout=2))
-    assert status.is_bare(error)
+    assert status.is_transport_error(error)
     assert [one.group for one in node.host.produced] == [GroupId(1)]
 
 

@@ -28,7 +28,7 @@ async def test_lag_metrics_skip_a_leaderless_partition_without_waiting(
         await node.groups.CommitOffsets(groups_pb2.CommitOffsetsRequest(group=group, offsets=request.offsets))
     watch = LagWatch(node.coordinator, node.calls, lambda: node.cluster.image, node.clock)
     del node.host.leaders[GroupId(1)]
-    monkeypatch.setattr(LeaderRetry, "wait_after", wait)
+    monkeypatch.setattr(LeaderRetry, "back_off_or_raise", wait)
     await watch.poll_lag()
     assert [(group, partition) for group, _, partition, _ in watch.known] == [("a", 1), ("a", 2), ("b", 1), ("b", 2)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import LeaseExpired
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
 from raftmq.node.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2
@@ -31,10 +31,10 @@ def test_lease_of_a_single_message_can_be_extended_or_shortened(queues: Queues) 
     queues.send(0, 1, 2, 3)
     longer, shorter, at_once, _ = queues.take()
     for message, lease_ms in ((longer, 20_000), (shorter, 1_000), (shorter, 2_000), (at_once, 0)):
-        answer = queues.settle_all("Extend", [message], lease=milliseconds(lease_ms), alone=True)
+        answer = queues.settle_all("Extend", [message], lease=duration_from_ms(lease_ms), alone=True)
         assert max(0, lease_ms - 100) <= answer.lease.ToMilliseconds() <= lease_ms
     for expected in ([2], [1], [3], []):
-        again = queues.take(lease=milliseconds(60_000))
+        again = queues.take(lease=duration_from_ms(60_000))
         assert [(message.offset, message.attempt) for message in again] == [(offset, 2) for offset in expected]
         queues.pass_time(2)
     queues.stop(queues.lead)
@@ -67,7 +67,7 @@ def test_ack_after_lease_expiry_succeeds_only_if_enabled_and_the_message_was_not
     queues.send(0, 1)
     tokens = [message.token for message in queues.take()]
     queues.pass_time(1)
-    assert values(queues.take(1, lease=milliseconds(60_000))) == [0]
+    assert values(queues.take(1, lease=duration_from_ms(60_000))) == [0]
     for _ in range(2):
         refused = [failure.position for failure in queues.ask("Ack", tokens=tokens).failures]
         assert refused == ([0] if late_acks else [0, 1])
@@ -118,7 +118,7 @@ def test_first_delivery_time_survives_redelivery_and_failover(
     first = released.first_delivery_time_ms
     assert before <= first <= queues.wall_ms if has_times else first == 0
     queues.settle_all("Release", [released])
-    queues.settle_all("Extend", [alone], lease=milliseconds(200), alone=True)
+    queues.settle_all("Extend", [alone], lease=duration_from_ms(200), alone=True)
     queues.settle_all("Release", [unseen], undelivered=True)
     queues.stop(queues.lead)
     for _ in range(2):
@@ -157,7 +157,7 @@ def test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_lea
     queues.send(0, 1, key=b"ann")
     tokens = [message.token for message in queues.take(key_run_max=2)]
     queues.pass_time(2)
-    again = queues.take(lease=milliseconds(60_000))
+    again = queues.take(lease=duration_from_ms(60_000))
     assert len(queues.ask("Ack", tokens=tokens).failures) == 2
     queues.settle_all("Release", again)
     assert not queues.ask("Ack", tokens=tokens).failures
@@ -169,6 +169,6 @@ def test_retried_receive_omits_acked_and_redelivered_messages(queues: Queues) ->
     queues.send(0, 1, 2)
     done, given_up, kept = queues.take(partition=0, attempt_id="first")
     queues.settle_all("Ack", [done])
-    queues.settle_all("Extend", [given_up], lease=milliseconds(0), alone=True)
+    queues.settle_all("Extend", [given_up], lease=duration_from_ms(0), alone=True)
     assert values(queues.take()) == [1]
     assert [message.token for message in queues.take(partition=0, attempt_id="first")] == [kept.token]

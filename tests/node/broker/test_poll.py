@@ -147,7 +147,7 @@ async def test_leaderless_partition_does_not_block_a_poll(monkeypatch: pytest.Mo
         for partition in range(3):
             await produce(node, partition, b"news")
         del other.host.leaders[GroupId(1)]
-        monkeypatch.setattr(LeaderRetry, "wait_after", wait)
+        monkeypatch.setattr(LeaderRetry, "back_off_or_raise", wait)
         for _ in range(2):
             done = (await poll(node)).next
             assert done.partition in (1, 2)
@@ -240,7 +240,7 @@ async def test_concurrent_first_polls_do_not_rewind_the_committed_offset(
     lead(node)
     await join(node)
     await produce(node, 0, b"a")
-    begin = PollMethod._begin
+    begin = PollMethod._commit_initial_offsets
     is_late = asyncio.Event()
     may_begin = asyncio.Event()
 
@@ -249,7 +249,7 @@ async def test_concurrent_first_polls_do_not_rewind_the_committed_offset(
         await may_begin.wait()
         return await begin(*asked)
 
-    monkeypatch.setattr(PollMethod, "_begin", late)
+    monkeypatch.setattr(PollMethod, "_commit_initial_offsets", late)
     second = asyncio.create_task(poll(node))
     await is_late.wait()
     monkeypatch.undo()

@@ -5,7 +5,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import GroupId, Offset
-from raftmq.core.records.batch import decode_records, make_batch, partition_for_key, seal_batch
+from raftmq.core.records.batch import build_batch, decode_records, make_batch, partition_for_key
 from raftmq.errors import DeadlineExceeded, LeadershipLost, NotEnoughReplicas, NotLeader, NotReady, Outcome, RaftmqError
 from raftmq.node.broker.dispatch import deadlines
 from raftmq.node.partition.leader.append import Acks
@@ -97,7 +97,7 @@ async def test_call_deadline_limits_the_produce_timeout(node: Node) -> None:
 
 def unchecked_batch(*listed: types_pb2.Record) -> types_pb2.RecordBatch:
     raw = types_pb2.RecordSet(records=listed).SerializeToString()
-    return seal_batch(types_pb2.BatchHeader(count=len(listed)), raw)
+    return build_batch(types_pb2.BatchHeader(count=len(listed)), raw)
 
 
 async def test_produce_with_record_validation_rejects_a_batch_and_names_the_invalid_record(node: Node) -> None:

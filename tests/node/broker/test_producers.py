@@ -13,7 +13,7 @@ from raftmq.core.partition.producer_state import EXPIRY_MS, LogPosition, advance
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.errors import NoLeader
-from raftmq.node.broker.broker_service import _Page
+from raftmq.node.broker.broker_service import _ProducerPage
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
@@ -122,7 +122,7 @@ def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_
 ) -> None:
     """However the leaders are placed, cutting each leader's page at the same size loses nothing from the
     merged page."""
-    page = _Page(size, ProducerId(0), 0, 0)
+    page = _ProducerPage(size, ProducerId(0), 0, 0)
     partitions = [
         broker_pb2.PartitionProducers(
             partition=number, producers=[broker_pb2.ProducerInfo(producer_id=one) for one in sorted(ones)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.queues.read_ahead import AHEAD
 from raftmq.node.queues.single_active_worker import GONE_AFTER_MS
 from raftmq.v1 import queue_pb2
@@ -101,7 +101,7 @@ def test_single_active_consumer_gets_all_messages_and_standbys_take_over_in_arri
 def test_silent_single_active_consumer_is_replaced_only_after_its_lease_plus_a_grace_period(queues: Queues) -> None:
     queues.declare(single_active_worker=True)
     queues.send(0, 1)
-    queues.take(1, worker="a", lease=milliseconds(20_000))
+    queues.take(1, worker="a", lease=duration_from_ms(20_000))
     other = queues.wait(worker="b")
     index = queues.machine.applied_index
     queues.pass_time(20 + GONE_AFTER_MS / 1000 - 0.2)

@@ -10,7 +10,7 @@ import pytest
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues import command_handlers
 from raftmq.errors import ClusterTooOld, QueueFull
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues import groups
 from raftmq.node.queues import read_ahead, settings
 from raftmq.v1 import exchanges_pb2
@@ -73,7 +73,7 @@ def test_message_ttl_does_not_expire_a_leased_message_or_a_redriven_dead_letter(
     queues.declare(at_expiry="park", message_ttl_ms=200)
     queues.send(0, 1, 2)
     released, done = queues.take(2)
-    queues.take(1, lease=milliseconds(700))
+    queues.take(1, lease=duration_from_ms(700))
     queues.pass_time(0.5)
     assert queues.parked() == {}
     queues.settle_all("Ack", [done])
@@ -134,7 +134,7 @@ def test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trim
     queues.declare(message_ttl_ms=12_000, at_expiry="park", retention="delete_on_ack")
     for value in range(2):
         queues.send(value)
-        queues.settle_all("Retry", queues.take(), delay=milliseconds(60_000))
+        queues.settle_all("Retry", queues.take(), delay=duration_from_ms(60_000))
         queues.pass_time(1)
     queues.until(lambda: queues.machine.log_start_offset == 2, seconds=9)
     queues.until(lambda: bool(queues.parked()))
@@ -258,7 +258,7 @@ def test_queue_purge_keeps_in_flight_messages_and_dead_letters(queues: Queues, m
     queues.send(0, 1, 2)
     leased, parked, retried = queues.take()
     queues.settle_all("Park", [parked])
-    queues.settle_all("Retry", [retried], delay=milliseconds(60_000))
+    queues.settle_all("Retry", [retried], delay=duration_from_ms(60_000))
     queues.send(3, 4, key=b"ann")
     queues.send(5, deliver_at_ms=queues.wall_ms + 60_000)
     queues.send(6, expires_at_ms=queues.wall_ms)

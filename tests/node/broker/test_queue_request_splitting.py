@@ -13,7 +13,7 @@ from raftmq.node.broker.dispatch.method_table import FanOut
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.admin import KEYS_BYTES_MAX, QueueAdminMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.queues.settle import Request, _part
+from raftmq.node.broker.queues.settle import Request, _request_with_token_subset
 from raftmq.v1 import queue_pb2
 
 TOKENS = [b"a", b"b", b"c"]
@@ -48,7 +48,7 @@ ONE_MS = Duration(nanos=1_000_000)
 def test_queue_retry_or_extend_request_split_by_message_keeps_all_its_other_fields(
     whole: Request, part: Request
 ) -> None:
-    assert _part(whole, [0, 2]) == part
+    assert _request_with_token_subset(whole, [0, 2]) == part
 
 
 def test_idempotency_key_lookup_is_rejected_if_sending_its_keys_to_every_partition_is_too_large() -> None:
@@ -59,10 +59,10 @@ def test_idempotency_key_lookup_is_rejected_if_sending_its_keys_to_every_partiti
     groups: Any = SimpleNamespace(group=lambda *_: None)
     methods = QueueAdminMethods(cast(MetadataView, view), cast(QueueGroupMethods, groups))
     few = queue_pb2.FindProcessedKeysRequest(topic="t", group="g", keys=[b"k" * 256] * 10)
-    plan = methods._processed_target(few)
+    plan = methods._route_find_processed(few)
     assert isinstance(plan, FanOut)
     assert len(plan.requests) == 1_000
     many = queue_pb2.FindProcessedKeysRequest(topic="t", group="g", keys=[b"k" * 256] * 1_000)
     with pytest.raises(InvalidArgument, match=f"bytes, but at most {KEYS_BYTES_MAX} are allowed") as refused:
-        methods._processed_target(many)
+        methods._route_find_processed(many)
     assert refused.value.field == "keys"

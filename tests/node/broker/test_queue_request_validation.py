@@ -15,7 +15,7 @@ from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId, Offset
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
-from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Rejected, RejectReason, Seek, Sought
+from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Rejected, RejectReason, Seek, SeekResult
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError, Unavailable, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.queues.receive import pack_token
@@ -257,7 +257,7 @@ async def test_seek_and_resume_of_a_deleted_queue_group_fail(node: Node, monkeyp
     def answer(group_id: GroupId, _: QueueGroupRecord, op: QueueOp, _ms: int) -> QueueAnswer:
         if group_id == 2:
             return Rejected(RejectReason.UNKNOWN_GROUP)
-        return Sought(Offset(4)) if isinstance(op, Seek) else DONE
+        return SeekResult(Offset(4)) if isinstance(op, Seek) else DONE
 
     stub_leaders(monkeypatch, "execute", answer)
     sought = await node.queue.SeekGroup(valid_request("SeekGroup"))

@@ -10,7 +10,7 @@ import pytest
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, DUE_TIMES, supported_settings
 from raftmq.core.partition import commands
 from raftmq.errors import ClusterTooOld, QueueFull
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues import admin
 from raftmq.node.queues import maintenance, settings
 from raftmq.settings import QueueSettings
@@ -40,7 +40,7 @@ def test_the_ttl_of_a_delayed_message_runs_from_its_due_time(queues: Queues, at_
     queues.stop(queues.lead)
     queues.until(lambda: queues.wall_ms >= due_ms + 700)
     assert queues.counts().expired == 1
-    queues.settle_all("Retry", queues.take(1), delay=milliseconds(1))
+    queues.settle_all("Retry", queues.take(1), delay=duration_from_ms(1))
     queues.pass_time(0.1)
     assert queues.counts().ready == 2, "a retry does not make it older"
     queues.pass_time(0.4)
@@ -151,7 +151,7 @@ def test_key_ordered_queue_redelivers_while_a_later_same_key_message_is_in_fligh
     queues.declare(ordered_by_key=True, early_key_retries=is_early)
     queues.send(0, 1, 2, 3, key=b"k")
     first, _, third = queues.take(3, key_run_max=3)
-    queues.settle_all("Extend", [first, third], lease=milliseconds(0), alone=True)
+    queues.settle_all("Extend", [first, third], lease=duration_from_ms(0), alone=True)
     assert values(queues.take(key_run_max=10)) == [0] * is_early, "nothing overtakes the one that is still leased"
 
 

@@ -22,7 +22,7 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeDeclared, ExchangeKi
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet
 from raftmq.errors import InvalidArgument, Outcome, QuotaExceeded
 from raftmq.node.broker.security import quotas as quotas_module
-from raftmq.node.broker.security.quotas import Bucket, Quotas, client_at, client_of
+from raftmq.node.broker.security.quotas import Quotas, QuotaTokenBucket, client_name_for_host, quota_client_name
 from raftmq.node.controller.controller import Controller
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
@@ -43,7 +43,7 @@ WORK = rpc_methods.WORK
 def test_token_bucket_admits_at_most_rate_plus_burst_plus_one_request(
     rate: float, steps: list[tuple[float, float]]
 ) -> None:
-    bucket = Bucket(rate, 0.0)
+    bucket = QuotaTokenBucket(rate, 0.0)
     now = 0.0
     taken = 0.0
     last = 0.0
@@ -153,14 +153,14 @@ def test_number_of_quota_buckets_is_bounded(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_quota_is_keyed_by_the_client_id_header_or_else_by_the_peers_ip_address() -> None:
-    assert client_of((("raftmq-client-id", "app"),), "ipv4:10.0.0.7:5000") == "app"
-    assert client_of((("user-agent", "x"),), "ipv4:10.0.0.7:5000") == "@ipv4:10.0.0.7"
-    assert client_of(None, "unix:") == "@unix"
-    assert client_at("10.0.0.7") == client_at("::ffff:10.0.0.7") == "@ipv4:10.0.0.7"
-    assert client_at("::1") == client_of(None, "ipv6:%5B::1%5D:5000")
+    assert quota_client_name((("raftmq-client-id", "app"),), "ipv4:10.0.0.7:5000") == "app"
+    assert quota_client_name((("user-agent", "x"),), "ipv4:10.0.0.7:5000") == "@ipv4:10.0.0.7"
+    assert quota_client_name(None, "unix:") == "@unix"
+    assert client_name_for_host("10.0.0.7") == client_name_for_host("::ffff:10.0.0.7") == "@ipv4:10.0.0.7"
+    assert client_name_for_host("::1") == quota_client_name(None, "ipv6:%5B::1%5D:5000")
     for bad in ("", "a b", "x" * 129, b"\xff"):
         with pytest.raises(InvalidArgument):
-            client_of((("raftmq-client-id", bad),), "ipv4:10.0.0.7:5000")
+            quota_client_name((("raftmq-client-id", bad),), "ipv4:10.0.0.7:5000")
 
 
 # -- at the listener ---------------------------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ def wait_for_leader(monkeypatch: pytest.MonkeyPatch, node: Node, *elected: int) 
         node.host.leaders.update((GroupId(group), node.host.leaders[GroupId(4)]) for group in elected)
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(LeaderRetry, "wait_after", wait_after)
+    monkeypatch.setattr(LeaderRetry, "back_off_or_raise", wait_after)
     return waits
 
 

@@ -180,7 +180,7 @@ async def test_client_falls_back_to_unary_receives_after_a_streamed_receive_time
     monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", lambda *_: asyncio.Event().wait())
     with pytest.raises(DeadlineExceeded) as raised:
         await worker.receive(timeout_ms=1)
-    assert grpc_status.is_bare(raised.value)
+    assert grpc_status.is_transport_error(raised.value)
     await worker.receive()
     await worker.receive()
     assert worker.unary_calls == 3
@@ -199,11 +199,11 @@ async def test_shutdown_answers_the_receive_in_flight_before_closing_its_grpc_st
 
 async def test_idle_receive_stream_is_closed(worker: Worker, queue: Queue) -> None:
     call = await worker.blocked(queue)
-    streams = worker.channel._links[0].receives()
+    streams = worker.channel._links[0].receive_callable()
     queue.is_open.set()
     await call
     streams._close_unused()
-    assert streams._idle
+    assert streams._idle_streams
     streams._close_unused()
     await open_streams(worker.node, 0)
 

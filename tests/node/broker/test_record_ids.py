@@ -11,7 +11,7 @@ import pytest
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.node.broker import produce
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 from tests.states import restarted
@@ -63,7 +63,7 @@ def test_records_with_equal_deduplication_ids_are_deduplicated_across_concurrent
 
 def test_per_record_deduplication_ids_expire_by_count_and_by_age(queues: Queues) -> None:
     window = admin_pb2.AlterTopicRequest(
-        name="orders", message_id_window=milliseconds(5_000), message_id_window_count=2
+        name="orders", message_id_window=duration_from_ms(5_000), message_id_window_count=2
     )
     queues.call("Admin/AlterTopic", window)
     queues.pass_time(3)

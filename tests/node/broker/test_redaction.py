@@ -16,18 +16,18 @@ from raftmq.node.partition.leader.queue_full import (
     CONSUMER_GROUP,
     QUEUE_GROUP,
     NamedGroup,
-    build_queue_full,
-    describe_behind,
+    build_queue_full_error,
+    slowest_group_metadata,
 )
 from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.v1 import exchanges_pb2
 
 LIMIT = {"measure": "records", "depth": "5", "limit": "4", "overflow": "BLOCK"}
-FULL = build_queue_full(LIMIT | {"queue_group": "audit"})
+FULL = build_queue_full_error(LIMIT | {"queue_group": "audit"})
 
 
 def blame(name: str, kind: str = CONSUMER_GROUP) -> QueueFull:
-    return build_queue_full(LIMIT | describe_behind(NamedGroup(kind, name)))
+    return build_queue_full_error(LIMIT | slowest_group_metadata(NamedGroup(kind, name)))
 
 
 def allow(group: str) -> Sees:
@@ -78,7 +78,7 @@ def test_name_is_only_under_the_key_that_earlier_releases_remove() -> None:
 
 
 def test_error_of_a_waiting_producer_keeps_its_message_and_loses_the_group() -> None:
-    error = build_queue_full(blame("acme").metadata | {"waiting": "true"})
+    error = build_queue_full_error(blame("acme").metadata | {"waiting": "true"})
     hidden = redact_error(error, allow("billing"))
     assert (hidden.message, hidden.metadata) == (error.message, LIMIT | {"waiting": "true"})
 
@@ -100,7 +100,7 @@ def test_queue_full_errors_of_streams_and_publishes_hide_groups_the_caller_may_n
 
 async def test_reason_that_blocked_amqp_connections_get_names_no_group() -> None:
     context = SimpleNamespace(stall_reason="")
-    pause = asyncio.create_task(Outbox._pause(SimpleNamespace(_context=context), blame("acme"), 1))
+    pause = asyncio.create_task(Outbox._back_off(SimpleNamespace(_context=context), blame("acme"), 1))
     await asyncio.sleep(0)
     assert "5 records" in context.stall_reason
     assert "acme" not in context.stall_reason

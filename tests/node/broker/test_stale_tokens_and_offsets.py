@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.errors import LeaseExpired, UnknownTopic
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.node.queues.lease_secrets import LeaseScope
@@ -69,7 +69,7 @@ def test_lease_token_is_valid_only_for_its_own_queue_group(queues: RecreatableQu
     assert queues.ask("Extend", tokens=[old.token], alone=True).failures
     with pytest.raises(LeaseExpired):
         queues.ask("AckAndPublish", tokens=[old.token], records=[types_pb2.Record()])
-    queues.settle_all("Retry", [new], delay=milliseconds(2_000))
+    queues.settle_all("Retry", [new], delay=duration_from_ms(2_000))
     assert queues.ask("Ack", tokens=[old.token]).failures
     assert queues.ask("Receive", partition=0, acks=[old.token]).acked.failures
     queues.pass_time(3)
@@ -88,7 +88,7 @@ def test_ack_after_lease_expiry_is_rejected_if_an_older_release_or_another_clust
         patch.setattr(LeaseScope, "new_secret", lambda *_, **__: secret)
         (in_time, extended), (late,) = queues.take(2), queues.take(1)
     queues.settle_all("Ack", [in_time])
-    queues.settle_all("Extend", [extended], lease=milliseconds(60_000), alone=True)
+    queues.settle_all("Extend", [extended], lease=duration_from_ms(60_000), alone=True)
     queues.pass_time(3)
     queues.settle_all("Ack", [extended])
     assert queues.ask("Ack", tokens=[late.token]).failures

@@ -12,7 +12,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import Status
 from raftmq.errors import FencedProducer
 from raftmq.node.broker.queues.receive import pack_token
-from raftmq.node.queues.request_types import ReserveRequest
+from raftmq.node.queues.request_types import TransactionalAckRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection, running
@@ -29,9 +29,9 @@ class Queues:
     """Fake queue partitions, in which the lease of offset 9 has expired."""
 
     def __init__(self) -> None:
-        self.reserved: list[ReserveRequest] = []
+        self.reserved: list[TransactionalAckRequest] = []
 
-    async def reserve(self, request: ReserveRequest) -> list[Status]:
+    async def reserve(self, request: TransactionalAckRequest) -> list[Status]:
         self.reserved.append(request)
         return [Status.LEASE_EXPIRED if token.offset == 9 else Status.OK for token in request.tokens]
 

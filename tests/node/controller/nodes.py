@@ -15,7 +15,7 @@ from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.memory_store import MemoryStore
-from raftmq.testing.sim.world.network import Cut, NetworkConditions
+from raftmq.testing.sim.world.network import CutMode, NetworkConditions
 from raftmq.testing.sim.world.node import NodeProcess
 
 T = TypeVar("T")
@@ -117,8 +117,8 @@ class Nodes(SimCluster):
 
     def cut_off(self, number: int) -> None:
         for other in self.others(number):
-            self.network.cut(number, other, Cut.DROP)
-            self.network.cut(other, number, Cut.DROP)
+            self.network.cut(number, other, CutMode.DROP)
+            self.network.cut(other, number, CutMode.DROP)
 
     def stop(self, number: int) -> None:
         """Kill the process, and cut the power: only what was synced stays."""

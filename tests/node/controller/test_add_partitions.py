@@ -14,7 +14,7 @@ from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.node.broker.deduplication import former_counts
+from raftmq.node.broker.deduplication import former_partition_counts
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.fakes import topic_record
@@ -112,11 +112,17 @@ def test_message_id_deduplication_survives_adding_partitions() -> None:
 
 def test_topic_reports_its_former_partition_counts_until_the_deduplication_window_ends() -> None:
     topic = topic_record("orders", [1, 2, 3, 4, 5])
-    assert former_counts(topic, 10**12) == []
+    assert former_partition_counts(topic, 10**12) == []
     added = [0, 0, 1_000, 1_000, 5_000]
     partitions = tuple(
         replace(partition, added_ms=added_ms) for partition, added_ms in zip(topic.partitions, added, strict=True)
     )
     settings = replace(topic.settings, message_id_window_ms=2_000)
     topic = replace(topic, partitions=partitions, settings=settings)
-    assert [former_counts(topic, now) for now in (2_000, 2_999, 3_000, 5_500, 7_000)] == [[4, 2], [4, 2], [4], [4], []]
+    assert [former_partition_counts(topic, now) for now in (2_000, 2_999, 3_000, 5_500, 7_000)] == [
+        [4, 2],
+        [4, 2],
+        [4],
+        [4],
+        [],
+    ]

@@ -15,12 +15,12 @@ from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller import cluster_bootstrap as formation
 from raftmq.node.controller.cluster_bootstrap import (
-    Formation,
+    ClusterIdentity,
     cluster_id_of,
     decide,
     empty_identify_response,
     join,
-    known_formation,
+    stored_cluster_identity,
 )
 from raftmq.node.io_interfaces import StorageRefused
 from raftmq.testing.sim.world.memory_store import MemoryStore
@@ -34,20 +34,20 @@ def replica(node: int, store: int | None = None) -> ReplicaId:
     return ReplicaId(NodeId(node), StoreId(store if store is not None else 100 + node))
 
 
-def formed(*members: ReplicaId, name: str = NAME) -> Formation:
+def formed(*members: ReplicaId, name: str = NAME) -> ClusterIdentity:
     voters = tuple(sorted(members))
-    return Formation(cluster_id_of(name, SEED, voters), SEED, voters)
+    return ClusterIdentity(cluster_id_of(name, SEED, voters), SEED, voters)
 
 
 def empty(node: int, store: int | None = None, seed: bytes = SEED) -> peer_pb2.IdentifyResponse:
     return empty_identify_response(replica(node, store), seed)
 
 
-def decided(me: ReplicaId, answers: dict[int, peer_pb2.IdentifyResponse | None]) -> Formation | str:
+def decided(me: ReplicaId, answers: dict[int, peer_pb2.IdentifyResponse | None]) -> ClusterIdentity | str:
     return decide(NAME, SEED, me, VOTERS, {NodeId(node): answer for node, answer in answers.items()})
 
 
-def reason(of: Formation | str) -> str:
+def reason(of: ClusterIdentity | str) -> str:
     assert isinstance(of, str), of
     return of
 
@@ -158,7 +158,7 @@ def test_cluster_id_depends_on_the_name_the_seed_and_every_voter() -> None:
 
 def test_cluster_bootstrap_record_decodes_to_the_value_that_was_encoded() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert Formation.decode(cluster.encode()) == cluster
+    assert ClusterIdentity.decode(cluster.encode()) == cluster
 
 
 # -- joining ---------------------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ class Voters:
     config: ClusterConfig
     stores: dict[int, MemoryStore] = field(default_factory=dict)
     questions: list[PendingIdentify] = field(default_factory=list)
-    tasks: dict[int, asyncio.Task[Formation]] = field(default_factory=dict)
+    tasks: dict[int, asyncio.Task[ClusterIdentity]] = field(default_factory=dict)
     had_majority: set[str] = field(default_factory=set)
     """Clusters to which a majority of the first voters has belonged at some moment."""
 
@@ -216,7 +216,7 @@ class Voters:
     def me(self, node: int) -> ReplicaId:
         return ReplicaId(NodeId(node), self.stores[node].identity.store_id)
 
-    def formation(self, node: int) -> Formation | None:
+    def formation(self, node: int) -> ClusterIdentity | None:
         return self.tasks[node].result() if self.tasks[node].done() else None
 
     def answer(self, question: PendingIdentify) -> None:
@@ -286,7 +286,7 @@ async def test_bootstrap_simulation_finds_a_split_brain_if_peer_confirmation_is_
     no_pauses: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This shows that the random schedules can detect a split into two clusters."""
-    monkeypatch.setattr(formation, "is_reported", lambda formation, answers: True)
+    monkeypatch.setattr(formation, "has_peer_in_cluster", lambda formation, answers: True)
     for seed in range(SCHEDULES):
         voters = await schedule(seed)
         await voters.end()
@@ -309,7 +309,7 @@ async def test_bootstrap_forms_no_cluster_if_voters_vanish_before_confirming(no_
         voters.refuse(question)
     await voters.settle()
     assert voters.formation(1) is None
-    assert known_formation(voters.stores[1], NAME) is None
+    assert stored_cluster_identity(voters.stores[1], NAME) is None
     await voters.end()
 
 
@@ -335,14 +335,14 @@ async def test_cluster_bootstrap_record_survives_a_crash_right_after_the_node_jo
     answers = {n: empty_identify_response(replica(n), seed) for n in (2, 3)}
     cluster = await join(config.node(1), replica(1), store, answering(answers), fail_on_wait)
     store.crash()
-    assert known_formation(store.reopen(), NAME) == cluster
+    assert stored_cluster_identity(store.reopen(), NAME) == cluster
 
 
 async def test_data_directory_rejects_a_different_cluster_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     await join(configuration(1).node(1), replica(1), store, answering({}), fail_on_wait)
     with pytest.raises(StorageRefused, match="data directory belongs to a cluster that is not named 'renamed'"):
-        known_formation(store, "renamed")
+        stored_cluster_identity(store, "renamed")
 
 
 async def test_bootstrap_retries_a_stalled_write(no_pauses: None) -> None:
@@ -351,7 +351,7 @@ async def test_bootstrap_retries_a_stalled_write(no_pauses: None) -> None:
     store.stall_next_write()
     cluster = await join(config.node(1), replica(1), store, answering({}), fail_on_wait)
     store.crash()
-    assert known_formation(store.reopen(), NAME) == cluster
+    assert stored_cluster_identity(store.reopen(), NAME) == cluster
 
 
 async def test_single_node_bootstraps_a_cluster() -> None:

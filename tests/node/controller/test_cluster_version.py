@@ -10,7 +10,7 @@ import pytest
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind, declare_exchange
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, Hold, VersionStatus
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, UpgradeHold, VersionStatus
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.errors import ClusterTooOld
 from raftmq.node import wiring
@@ -58,8 +58,8 @@ def test_requests_with_newer_fields_are_not_forwarded_to_an_older_controller(old
             ("Exchanges/Bind", exchanges_pb2.BindRequest(exchange="x", binding={"label": "text"})),
         ):
             with pytest.raises(ClusterTooOld):
-                asked._responders(rpc_methods.BY_PATH[f"/raftmq.v1.{method}"], request)
-        assert asked._responders(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name="t")) is not None
+                asked._route_request(rpc_methods.BY_PATH[f"/raftmq.v1.{method}"], request)
+        assert asked._route_request(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name="t")) is not None
 
 
 def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -> None:
@@ -124,7 +124,7 @@ def test_nodes_can_be_downgraded_until_the_cluster_version_rises(monkeypatch: py
         cluster.settle()
         cluster.until(lambda: cluster.image(number).nodes[NodeId(number)].max_cluster_version == version)
 
-    def holds(cluster: Nodes) -> list[Hold | None]:
+    def holds(cluster: Nodes) -> list[UpgradeHold | None]:
         return [cluster.at(number).upgrade.hold_reason() for number in (1, 2, 3)]
 
     with running() as cluster:

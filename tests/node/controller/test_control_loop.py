@@ -58,7 +58,7 @@ def test_node_fenced_by_the_controller_remains_the_leader_of_its_partitions(clus
     group = next(partition.group for partition in topic.partitions if cluster.leader(partition.group) != controller)
     leader = cluster.leader(group)
     term = cluster.group(leader, group).node.term
-    cluster.do(controller, cluster.at(controller).fence([NodeId(leader)], [], 5_000))
+    cluster.do(controller, cluster.at(controller).update_node_fencing([NodeId(leader)], [], 5_000))
     assert cluster.group(leader, group).can_serve()
     assert cluster.group(leader, group).node.term == term
 
@@ -135,7 +135,7 @@ def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_
     group.node.step(Heartbeat(other, me, Term(group.node.term + 1), LogIndex(0)), Tick(0))
     assert orders in node_core.replicas.led_replicas
     assert not group.is_leader
-    node_core._control_loop._leave_bad_disks()
+    node_core._control_loop._shed_leaders_on_bad_disk()
 
 
 def test_idle_control_loop_scans_no_partitions(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

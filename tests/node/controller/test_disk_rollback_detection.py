@@ -6,9 +6,9 @@ import pytest
 
 from raftmq.common.ids import BootCount, NodeId, Term
 from raftmq.node.controller import disk_rollback_detection
-from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _is_consistent_with
+from raftmq.node.controller.disk_rollback_detection import Epoch, SentEpochs, _is_consistent_with
 from raftmq.node.io_interfaces import Frame, LeaderNotice
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.node.controller.nodes import Nodes, running
 
 BOOT = BootCount(1)
@@ -87,7 +87,7 @@ def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old
             cluster.settle()
         cluster.pass_time(1)
         for ends in ((2, 3), (3, 2)):
-            cluster.network.cut(*ends, Cut.REFUSE)
+            cluster.network.cut(*ends, CutMode.REFUSE)
         for number, copy in copies.items():
             roll_back_disk(cluster, number, copy)
         cluster.until(lambda: all(cluster.process(number).has_lost_history for number in copies))
@@ -124,9 +124,9 @@ def test_peer_detects_a_disk_restored_from_an_old_copy_by_comparing_its_epoch_wi
 
 
 def test_disk_epoch_for_rollback_detection_advances_on_restart_only_after_a_peer_confirmed_it() -> None:
-    pending = ShownEpochs().next(BOOT, lambda count: b"\1" * count)
+    pending = SentEpochs().next(BOOT, lambda count: b"\1" * count)
     assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
-    after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
+    after = SentEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
     assert after.pending is not None
     assert (after.pending.number, after.pending.boot_count) == (2, 2)
 

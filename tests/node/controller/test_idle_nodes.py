@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftmq.common.aligned_timers import next_turn, turn_after
+from raftmq.common.aligned_timers import next_aligned_tick, sleep_until_aligned
 from raftmq.common.ids import Tick
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
@@ -37,7 +37,7 @@ def test_periodic_tasks_wake_at_multiples_of_their_interval_whenever_they_starte
     async def turns(every_s, first_s):
         await asyncio.sleep(first_s)
         for _ in range(3):
-            await next_turn(every_s)
+            await sleep_until_aligned(every_s)
             moments.append(round(asyncio.get_running_loop().time() * 1_000))
 
     async def all_turns():
@@ -48,4 +48,4 @@ def test_periodic_tasks_wake_at_multiples_of_their_interval_whenever_they_starte
         cluster.do(1, all_turns())
     assert len(set(moments)) > 3
     assert {moment % 100 for moment in moments} == {0}
-    assert [turn_after(Tick(now), 100) for now in (0, 1, 99, 100)] == [100, 100, 100, 200]
+    assert [next_aligned_tick(Tick(now), 100) for now in (0, 1, 99, 100)] == [100, 100, 100, 200]

@@ -8,7 +8,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId, ReplicaId, Sto
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.raft.types import Membership
 from raftmq.errors import Unavailable
-from raftmq.node.controller.reassignment_driver import next_step, rollback_step
+from raftmq.node.controller.reassignment_driver import next_membership_step, rollback_step
 from raftmq.node.io_interfaces import StateKind, StorageError
 from raftmq.node.replica import replica_scan, requested_scans
 from raftmq.node.replica.membership import Configuration
@@ -394,4 +394,4 @@ def test_wait_for_a_majority_names_the_nodes_that_are_late(is_settled):
     found = Configuration(
         Membership(frozenset(replicas)), LogIndex(5), is_settled, tuple(replicas[:2]), {}, LogIndex(5)
     )
-    assert ": waiting for node 3" in next_step(found, replicas[1:]).waits
+    assert ": waiting for node 3" in next_membership_step(found, replicas[1:]).waits

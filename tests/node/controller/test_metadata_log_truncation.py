@@ -19,7 +19,7 @@ from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.core.metadata.users import UserDeleted, UserSet
 from raftmq.node import wiring
 from raftmq.node.controller import control_loop
-from raftmq.node.io_interfaces import DiskLevel, PutState, StateKind
+from raftmq.node.io_interfaces import DiskSpaceLevel, PutState, StateKind
 from raftmq.node.replica.snapshots import transfer
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, formed
@@ -195,10 +195,10 @@ def test_metadata_snapshot_is_transferred_despite_a_full_disk_and_the_concurrent
     down = cluster.others(leader)[0]
     cluster.cut_off(down)
     truncate(cluster)
-    cluster.node_core(down).replicas.heartbeats.disk = DiskLevel.FULL
-    cluster.node_core(leader).snapshots._sending[False] = transfer.AT_ONCE
+    cluster.node_core(down).replicas.heartbeats.disk = DiskSpaceLevel.FULL
+    cluster.node_core(leader).snapshots._transfers_in_flight[False] = transfer.AT_ONCE
     for _ in range(transfer.AT_ONCE):
-        cluster.do(down, cluster.node_core(down).received._turn.acquire())
+        cluster.do(down, cluster.node_core(down).received._fetch_semaphore.acquire())
     cluster.network.heal_all()
     catch_up(cluster, down)
     assert cluster.node_core(down).received.stats.done == 1

@@ -102,7 +102,7 @@ def test_broker_processes_can_be_added_host_by_host_and_one_removed_while_produc
     with running() as cluster, producing(cluster) as acknowledged:
         for host in (1, 2, 3):
             cluster.stop(host)
-            cluster.set_processes(host, 2)
+            cluster.add_host_processes(host, 2)
             start_host(cluster, host)
             wait_until_in_sync(cluster)
         assert until_over(cluster, ask(cluster, "balance")).state is OperationState.DONE
@@ -114,7 +114,7 @@ def test_broker_processes_can_be_added_host_by_host_and_one_removed_while_produc
             assert until_over(cluster, ask(cluster, method, NodeId(1002))).state is OperationState.DONE
         cluster.pass_time(3)
         assert 1002 not in cluster.image(2).nodes, "a removed process is not added again"
-        assert cluster.node_core(2).processes_down == ()
+        assert cluster.node_core(2).unreachable_processes == ()
         wait_for_writes(cluster, acknowledged)
 
 
@@ -159,7 +159,7 @@ def test_all_broker_processes_of_a_host_recover_after_its_disk_is_rolled_back() 
 
 def test_hosts_main_broker_process_reports_a_stopped_sibling_process_as_down() -> None:
     with running(processes=2) as cluster:
-        cluster.until(lambda: not cluster.node_core(2).processes_down)
+        cluster.until(lambda: not cluster.node_core(2).unreachable_processes)
         cluster.stop(1002)
-        cluster.until(lambda: cluster.node_core(2).processes_down == (1002,))
-        assert not cluster.node_core(1).processes_down
+        cluster.until(lambda: cluster.node_core(2).unreachable_processes == (1002,))
+        assert not cluster.node_core(1).unreachable_processes

@@ -140,7 +140,7 @@ def test_moved_replica_catches_up_by_snapshot_if_the_log_was_trimmed(cluster: No
     newcomer = cluster.group(target, group)
     assert newcomer.row.raft_start > 10, "it never had what lies before"
     leader = cluster.leader(group)
-    cluster.until(lambda: cluster.group(target, group).end_chain == cluster.group(leader, group).end_chain)
+    cluster.until(lambda: cluster.group(target, group).end_chain_hash == cluster.group(leader, group).end_chain_hash)
 
 
 async def _transfer(cluster: Nodes, number: int) -> None:

@@ -12,7 +12,7 @@ from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId, StoreId
 from raftmq.core.metadata.events import PartitionAssigned, TopicCreated
 from raftmq.core.metadata.image import NodeLoad
 from raftmq.errors import PreconditionFailed
-from raftmq.node.controller.partition_admission import LARGE, Capacity
+from raftmq.node.controller.partition_admission import LARGE, PartitionCapacity
 from raftmq.settings import TopicSettings
 
 NODES = [NodeId(1), NodeId(2), NodeId(3)]
@@ -24,14 +24,16 @@ def topic(partitions: int) -> TopicCreated:
     return TopicCreated(1, "many", 3, tuple(assigned), TopicSettings(2, 1 << 20))
 
 
-def capacity(late_ms: dict[int, int], led: set[int] | None = None) -> tuple[Capacity, asyncio.Event]:
+def capacity(late_ms: dict[int, int], led: set[int] | None = None) -> tuple[PartitionCapacity, asyncio.Event]:
     changed = asyncio.Event()
 
     async def news() -> None:
         changed.clear()
         await changed.wait()
 
-    return Capacity(lambda node: late_ms.get(node, 0), lambda group: group in (led or ()), news, 1_000), changed
+    return PartitionCapacity(
+        lambda node: late_ms.get(node, 0), lambda group: group in (led or ()), news, 1_000
+    ), changed
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ def test_peer_is_dialled_at_its_registered_address_with_others_as_fallbacks() ->
     peers.on_metadata_changed(registered("old"), {TWO})
     assert peers.dialled == {TWO: ("old", 2)}
     for node, host, port in [(TWO, "new", 5), (TWO, "a b", 5), (TWO, "new", 0), (NodeId(9), "new", 5)]:
-        peers.report(node, host, port, {TWO, NodeId(9)})
+        peers.note_reported_address(node, host, port, {TWO, NodeId(9)})
     assert peers.addresses_of(TWO) == (("old", 2), ("b", 2), ("new", 5))
     assert peers.dialled == peers.shared_addresses() == {TWO: ("old", 2)}
 
@@ -129,9 +129,9 @@ def test_connected_peer_keeps_its_address_despite_stale_metadata() -> None:
 def test_newly_reported_peer_address_is_dialled_only_while_that_peer_is_disconnected() -> None:
     peers = PeerAddresses(config())
     peers.on_metadata_changed(registered("b"), {TWO})
-    peers.report(TWO, "copy", 5, ())
+    peers.note_reported_address(TWO, "copy", 5, ())
     assert peers.addresses_of(TWO) == (("b", 2),)
-    peers.report(TWO, "copy", 5, {TWO})
+    peers.note_reported_address(TWO, "copy", 5, {TWO})
     assert peers.addresses_of(TWO) == (("b", 2), ("copy", 5))
     peers.on_metadata_changed(registered("b"), ())
     assert peers.addresses_of(TWO) == (("b", 2),)
@@ -147,7 +147,7 @@ def test_peer_that_registers_a_new_disk_is_dialled_at_its_new_address_despite_an
 def test_configured_peer_address_override_is_the_only_one_dialled_and_is_not_advertised() -> None:
     peers = PeerAddresses(config(', peer_overrides: {2: "proxy:9"}'))
     peers.on_metadata_changed(registered("old"), {TWO})
-    peers.report(TWO, "new", 5, {TWO})
+    peers.note_reported_address(TWO, "new", 5, {TWO})
     assert peers.addresses_of(TWO) == (("proxy", 9),)
     assert peers.dialled == {TWO: ("proxy", 9)}
     assert peers.shared_addresses() == {TWO: ("old", 2)}

@@ -32,7 +32,9 @@ class AuthorizingCluster(Nodes):
     def add_rule_through_another(self, caller: Caller) -> None:
         leader = self.leader()
         node_core = self.node_core(leader)
-        node_core.dispatcher.admit_by(Admission(Authorizer(Permissions(["admin"], node_core.lookup.require_rules))))
+        node_core.dispatcher.set_admission_policy(
+            Admission(Authorizer(Permissions(["admin"], node_core.lookup.require_acl_rules)))
+        )
         other = NodeId(leader % 3 + 1)
         request = rules_pb2.AddRulesRequest(rules=[RULE]).SerializeToString()
         self.do(other, self.node_core(other).dispatcher.serve(ADD_RULES, request, 5_000, caller))
@@ -79,7 +81,7 @@ def test_restarted_node_does_not_authorize_until_its_metadata_is_current(cluster
     cluster.restart(other)
     cluster.until(lambda: cluster.nodes[other].node_core is not None)
     with pytest.raises(NotReady):
-        cluster.node_core(other).lookup.require_rules()
+        cluster.node_core(other).lookup.require_acl_rules()
     cluster.settle()
     cluster.until(lambda: cluster.at(other).was_current())
-    assert [*cluster.node_core(other).lookup.require_rules()] == ["billing"]
+    assert [*cluster.node_core(other).lookup.require_acl_rules()] == ["billing"]

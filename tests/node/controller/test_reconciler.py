@@ -206,7 +206,7 @@ def test_node_does_not_delete_a_replica_whose_raft_group_id_the_controller_never
 
 
 def lose_and_return(cluster: Nodes, number: int) -> None:
-    cluster.until(lambda: cluster.nodes[number].lose_tail(3))
+    cluster.until(lambda: cluster.nodes[number].lose_synced_writes(3))
     cluster.nodes[number].boot()
     cluster.settle()
     assert cluster.nodes[number].store.identity.suspect
@@ -220,7 +220,7 @@ def test_replica_lost_because_the_disk_dropped_fsynced_writes_is_recreated_and_c
     node = cluster.nodes[3]
     log.clear()
     # Everything that was synced since the topic was created is gone, and the row of its replica with it.
-    assert node.lose_tail(node.store.max_losable_batches)
+    assert node.lose_synced_writes(node.store.max_losable_batches)
     node.boot()
     cluster.settle()
     cluster.until(lambda: running_groups(cluster, 3) == [1])

@@ -11,7 +11,7 @@ from raftmq.core.metadata.image import is_vacant
 from raftmq.core.raft.forced_reconfiguration import recovery_era
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.testing.sim.world.memory_store import MemoryStore
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.recovery import TIMEOUT_MS, plan, produce, recover, repair, values
 from tests.support.errors import field
@@ -171,8 +171,8 @@ def test_recovery_refuses_to_abandon_a_node_that_a_peer_can_reach(five: Nodes) -
     """Node 1 is cut off from three others, and node 2 from none."""
     five.leader()
     for other in (3, 4, 5):
-        five.network.cut(1, other, Cut.DROP)
-        five.network.cut(other, 1, Cut.DROP)
+        five.network.cut(1, other, CutMode.DROP)
+        five.network.cut(other, 1, CutMode.DROP)
     five.pass_time(2)
     assert not plan(five, 2).id
     with pytest.raises(PreconditionFailed, match="node 3 is still running: node 2 has heard from it"):

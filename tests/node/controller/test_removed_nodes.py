@@ -95,7 +95,7 @@ def test_node_that_missed_a_removed_peer_being_added_again_accepts_it_as_leader_
         assert cluster.node_core(down).gate.has_removed(NodeId(first)), (
             "it goes by its log before it has read the metadata"
         )
-        cluster.until(cluster.at(down).has_read)
+        cluster.until(cluster.at(down).has_replayed_log)
         assert cluster.image(down).has_removed(NodeId(first)), "all that it knows"
         cluster.network.heal_all()
         cluster.until(lambda: NodeId(first) in cluster.image(down).nodes, seconds=60)

@@ -221,7 +221,7 @@ def test_stale_reassignment_step_does_not_remove_replicas_of_a_later_change(clus
     partition = topic_of(cluster).partitions[0]
     until_over(cluster, operation)
     topic = change(cluster, 3)
-    cluster.do(leader, cluster.node_core(leader).operations._move(image, operation, partition))
+    cluster.do(leader, cluster.node_core(leader).operations._advance_move(image, operation, partition))
     cluster.pass_time(1)
     check_groups(cluster, topic, 3)
 

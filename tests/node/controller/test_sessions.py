@@ -7,7 +7,7 @@ from dataclasses import replace
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Tick
 from raftmq.core.metadata.events import NodeFenced, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.node.controller.control_loop import Sessions
+from raftmq.node.controller.control_loop import NodeSessions
 
 TIMEOUT = 6_000
 
@@ -32,7 +32,7 @@ class World:
     def __init__(self) -> None:
         self.image = MetadataImage().replay(registered(1)).replay(registered(2))
         self.silent: set[int] = set()
-        self.sessions = Sessions(Tick(0), TIMEOUT, lambda member: TIMEOUT if member.node in self.silent else 0)
+        self.sessions = NodeSessions(Tick(0), TIMEOUT, lambda member: TIMEOUT if member.node in self.silent else 0)
 
     def observe(self, now: int) -> tuple[list[NodeId], list[NodeId]]:
         return self.sessions.observe(self.image, Tick(now))

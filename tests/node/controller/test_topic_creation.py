@@ -74,13 +74,13 @@ def test_replica_reconciliation_after_a_topic_creation_examines_only_the_new_par
     cluster.create_topic("others", partitions=20)
     cluster.pass_time(1)
     compared: set[GroupId] = set()
-    compare = Reconciler._compare
+    compare = Reconciler._reconcile_groups
 
     def counting(self: Reconciler, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
         compared.update(group_ids)
         compare(self, image, group_ids)
 
-    monkeypatch.setattr(Reconciler, "_compare", counting)
+    monkeypatch.setattr(Reconciler, "_reconcile_groups", counting)
     assert {partition.group for partition in cluster.create_topic("new").partitions} == compared
 
 

@@ -10,7 +10,7 @@ from typing import cast
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term, Tick
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CHAIN_BYTES, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_BYTES, LogEntry, build_entry
 from raftmq.errors import NotLeader, RaftmqError
 from raftmq.node.replica.log import Proposal, Stamp
 from raftmq.node.replica.replica import Replica
@@ -33,7 +33,7 @@ class ManualClock:
 def entry(machine: GroupsMachine, inline: bytes, *, tick: int = 0, version: int = 1) -> LogEntry:
     """Build the next command entry of the machine's log, at log tick `tick` if that is later than the last one."""
     tick = max(tick, machine.log_tick)
-    return seal(
+    return build_entry(
         previous_chain=bytes(CHAIN_BYTES),
         index=LogIndex(machine.applied_index + 1),
         term=Term(1),

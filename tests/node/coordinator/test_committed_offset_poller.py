@@ -14,7 +14,7 @@ from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.committed_offset_poller import READ_POSITIONS
 from raftmq.node.partition.leader.depth_limits import FRESH_MS
 from raftmq.settings import DepthLimit, Overflow, TopicSettings
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.limits import settings_for
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.positions import GROUP, LIMIT, NEWS_S, Cluster
@@ -108,7 +108,7 @@ def test_partition_leader_cut_off_from_the_controller_trims_no_consumed_records_
     cluster.keep_for_all()
     cluster.until(lambda: bool(cluster.image(down).queue_groups))
     for source, target in ((down, leader), (leader, down)):
-        cluster.network.cut(source, target, Cut.DROP)
+        cluster.network.cut(source, target, CutMode.DROP)
     cluster.produce(6, DepthLimit())
     assert cluster.work_off() == 6
     cluster.pass_time(NEWS_S)

@@ -229,15 +229,15 @@ async def test_group_coordinator_raises_not_ready_for_a_new_topic_until_it_has_u
     setting.image = image_of()
     await setting.beat(AT, "a")
     with pytest.raises(NotReady):
-        setting.coordinator.expect_followed(AT, [ORDERS.topic_id])
+        setting.coordinator.expect_topics_up_to_date(AT, [ORDERS.topic_id])
     setting.image = later
     with pytest.raises(NotReady):
-        setting.coordinator.expect_followed(AT, [ORDERS.topic_id])
+        setting.coordinator.expect_topics_up_to_date(AT, [ORDERS.topic_id])
     await setting.look()
-    setting.coordinator.expect_followed(AT, [ORDERS.topic_id])
+    setting.coordinator.expect_topics_up_to_date(AT, [ORDERS.topic_id])
     setting.is_current = False
     with pytest.raises(NotReady):
-        setting.coordinator.expect_followed(AT, [ORDERS.topic_id])
+        setting.coordinator.expect_topics_up_to_date(AT, [ORDERS.topic_id])
 
 
 async def test_heartbeat_rejects_unknown_stale_and_fenced_members(setting: Setting) -> None:

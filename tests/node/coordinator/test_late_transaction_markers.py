@@ -17,7 +17,7 @@ from raftmq.core.metadata import feature_gates
 from raftmq.errors import NotReady
 from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, TransactionEnd
 from raftmq.node.broker.transactions import TransactionClient
-from raftmq.node.coordinator.transaction_markers import TransactionEnds
+from raftmq.node.coordinator.transaction_markers import TransactionMarkers
 from raftmq.v1 import transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.transacted_offsets import GROUP, Groups
@@ -60,13 +60,13 @@ class MarkerRecordingCluster(Groups, Queues):
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MarkerRecordingCluster]:
-    send = TransactionEnds._send
+    send = TransactionMarkers._send
 
-    async def noted(self: TransactionEnds, node: Any, message: TransactionEnd) -> str:
+    async def noted(self: TransactionMarkers, node: Any, message: TransactionEnd) -> str:
         cluster.told.append(message)
         return await send(self, node, message)
 
-    monkeypatch.setattr(TransactionEnds, "_send", noted)
+    monkeypatch.setattr(TransactionMarkers, "_send", noted)
     with formed(MarkerRecordingCluster()) as cluster:
         cluster.told = []
         cluster.begin()

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.core.consumer_groups.commands import Commit, Leave, SetClassic, classic_from_proto
+from raftmq.core.consumer_groups.commands import Commit, Leave, SetClassicMembers, classic_members_from_proto
 from raftmq.core.consumer_groups.types import Position, TopicPartition
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.internal.v1 import groups_pb2
@@ -65,8 +65,8 @@ async def test_empty_group_starts_added_partitions_at_offset_zero(setting: Setti
 async def test_kafka_classic_group_starts_added_partitions_at_offset_zero(setting: Setting, has_members: bool) -> None:
     if has_members:
         members = [groups_pb2.ClassicMember(member_id="k")]
-        classic = classic_from_proto(groups_pb2.ClassicGroup(generation=3, members=members))
-        await setting.coordinator.change(AT, "g", SetClassic(classic), 5_000)
+        classic = classic_members_from_proto(groups_pb2.ClassicGroup(generation=3, members=members))
+        await setting.coordinator.change(AT, "g", SetClassicMembers(classic), 5_000)
     await commit(setting, 0, 1, member="k" if has_members else "", epoch=3 * has_members)
     setting.image = grown(setting.clock.wall_ms(), partitions=4)
     await setting.look()

@@ -44,7 +44,7 @@ def test_alerts_are_sorted_by_severity() -> None:
     transactions = [TransactionListing(id="hangs", open_for=2 * LONG), TransactionListing(id="works", open_for=SHORT)]
     found = alerts.worst_first([
         *alerts.consumer_group_alerts(groups), *alerts.queue_alerts(queues), *alerts.transaction_alerts(transactions),
-        *alerts.of_nodes(snapshot(2)),
+        *alerts.node_alerts(snapshot(2)),
     ])  # fmt: skip
     assert [(one.title, one.WhichOneof("subject"), wire.Remedy.Name(one.remedy)[7:]) for one in found] == [
         ("Node 2 down", "node_id", "UNSPECIFIED"),
@@ -62,10 +62,12 @@ def test_alerts_are_sorted_by_severity() -> None:
 def test_certificate_and_slow_disk_alerts_name_their_node() -> None:
     well = snapshot()
     assert well.survey is not None
-    assert list(alerts.of_nodes(well)) == []
+    assert list(alerts.node_alerts(well)) == []
     views = dict(well.survey.views)
-    views[3] = replace(views[3], view=replace(well.views[3], slow_sync_ms=2500, certificate_expires=well.taken + LONG))
-    found = alerts.of_nodes(replace(well, survey=replace(well.survey, views=views)))
+    views[3] = replace(
+        views[3], view=replace(well.node_views[3], slow_sync_ms=2500, certificate_expires=well.taken + LONG)
+    )
+    found = alerts.node_alerts(replace(well, survey=replace(well.survey, views=views)))
     assert [(one.title, one.node_id, one.urgency) for one in found] == [
         ("The certificate of node 3 expires in 40 min", 3, wire.URGENCY_NOW),
         ("The disk of node 3 is slow", 3, wire.URGENCY_SOON),
@@ -75,12 +77,12 @@ def test_certificate_and_slow_disk_alerts_name_their_node() -> None:
 def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
     parts = [wire.ShortPartitions(), wire.ShortPartitions()]
     for number in range(5):
-        alerts.note(parts[number % 2].under_replicated, "orders", number)
-    (found,) = alerts.of_partitions(wire.PartitionCount(), parts)
+        alerts.count_affected_partition(parts[number % 2].under_replicated, "orders", number)
+    (found,) = alerts.partition_alerts(wire.PartitionCount(), parts)
     assert found.title == "5 partitions under-replicated"
     assert found.detail.startswith("orders/0, orders/1, orders/2 and 2 more")
-    alerts.note(parts[0].under_replicated, "__groups", 0)
-    (found,) = alerts.of_partitions(wire.PartitionCount(), parts)
+    alerts.count_affected_partition(parts[0].under_replicated, "__groups", 0)
+    (found,) = alerts.partition_alerts(wire.PartitionCount(), parts)
     assert found.title == "5 partitions and 1 internal partition under-replicated"
 
 
@@ -123,12 +125,12 @@ def test_queue_monitoring_counts_the_dead_letters_of_the_last_ten_minutes() -> N
     trends = QueueTrends()
     now = QueueSample(parked=7)
     trends.add({KEY: replace(now, parked=3, recent=[1])})
-    assert trends.recently_parked(KEY, now) == 5, "one was parked just before this node led"
+    assert trends.recent_dead_letter_count(KEY, now) == 5, "one was parked just before this node led"
     for _ in range(1, SAMPLES):
         trends.add({KEY: now})
-    assert trends.recently_parked(KEY, now) == 4
+    assert trends.recent_dead_letter_count(KEY, now) == 4
     trends.add({KEY: now})
-    assert trends.recently_parked(KEY, now) == 0
+    assert trends.recent_dead_letter_count(KEY, now) == 0
 
 
 def test_dead_letters_on_their_way_to_another_queue_raise_no_alert() -> None:
@@ -148,4 +150,4 @@ def test_queue_stats_list_sorts_by_backlog_before_applying_the_limit() -> None:
         for name, ready, unseen in (("c", 1, 1), ("b", 0, 9), ("a", 2, 0))
     ]
     request = wire.ListQueueActivityRequest(sort_by="ready", descending=True, limit=2)
-    assert [row.group for row in paging.page(request, rows, lambda row: row.group, id)] == ["b", "a"]
+    assert [row.group for row in paging.sort_and_page(request, rows, lambda row: row.group, id)] == ["b", "a"]

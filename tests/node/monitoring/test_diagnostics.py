@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.auth.permissions import allow_everything
-from raftmq.health.assessment import Level, Snapshot
+from raftmq.health.assessment import ClusterSnapshot, Level
 from raftmq.health.types import (
     NodeLink,
     OperationDescription,
@@ -48,7 +48,7 @@ def commands(found: Explanation) -> str:
     ],
 )
 def test_explain_partition_gives_the_health_level_the_cause_and_a_suggested_command(
-    seen: Snapshot, level: Level, cause: str, command: str
+    seen: ClusterSnapshot, level: Level, cause: str, command: str
 ) -> None:
     topic = seen.cluster.topics[0]
     found = diagnostics.explain_partition(seen, topic, topic.partitions[0], allow_everything)
@@ -75,7 +75,7 @@ def test_explain_partition_does_not_name_a_group_that_the_caller_may_not_see() -
     ],
 )
 def test_explain_node_names_the_cause_of_each_node_problem_and_suggests_a_command(
-    seen: Snapshot, cause: str, command: str
+    seen: ClusterSnapshot, cause: str, command: str
 ) -> None:
     found = diagnostics.explain_node(seen, 2)
     assert found is not None
@@ -123,7 +123,7 @@ def test_explain_node_names_a_probation_that_another_node_reports() -> None:
     assert diagnostics.explain_node(seen, 2).level is Level.HEALTHY
 
 
-def snapshot_with_node_view(**changes: object) -> Snapshot:
+def snapshot_with_node_view(**changes: object) -> ClusterSnapshot:
     """Return a snapshot in which `changes` apply to node 2's report about itself."""
     seen = snapshot()
     assert seen.survey is not None

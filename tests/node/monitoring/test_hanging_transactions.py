@@ -10,7 +10,7 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.health.assessment import Level
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.monitoring.hanging_transactions import BlockedPosition, HangingTransaction, find_holding
+from raftmq.node.monitoring.hanging_transactions import BlockedPosition, HangingTransaction, find_blocking_transaction
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 OPEN = transactions_pb2.TRANSACTION_STATE_OPEN
@@ -60,7 +60,9 @@ def listing(state: Any, open_s: int = 0) -> transactions_pb2.TransactionListing:
 
 
 async def find(nodes: Nodes, *positions: BlockedPosition) -> HangingTransaction | None:
-    return await find_holding(nodes, cast(CallContext, None), positions or [BlockedPosition("orders", 1, 0), HERE])
+    return await find_blocking_transaction(
+        nodes, cast(CallContext, None), positions or [BlockedPosition("orders", 1, 0), HERE]
+    )
 
 
 async def test_blocked_consumer_diagnosis_names_the_open_transaction() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from raftmq.common.histogram import Histogram
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, MetricHistory, join
-from raftmq.node.monitoring.rate_sampler import Activity, Usage, quantile
+from raftmq.node.monitoring.rate_sampler import ActivitySampler, ResourceUsage, quantile
 from raftmq.v1 import monitoring_pb2
 
 
@@ -58,16 +58,16 @@ def test_merging_metric_histories_of_nodes_sums_rates_and_takes_the_maximum_lag(
 
 def test_histogram_quantile_covers_only_values_added_since_the_previous_sample() -> None:
     histogram = Histogram([1.0, 2.0, 4.0])
-    assert math.isnan(quantile(histogram.spread(), (), 0.99))
+    assert math.isnan(quantile(histogram.snapshot(), (), 0.99))
     for _ in range(100):
         histogram.add(0.5)
-    before = histogram.spread().counts
-    assert quantile(histogram.spread(), (), 0.5) == 0.5
+    before = histogram.snapshot().counts
+    assert quantile(histogram.snapshot(), (), 0.5) == 0.5
     for _ in range(10):
         histogram.add(3.0)
-    assert quantile(histogram.spread(), before, 0.5) == 3.0
+    assert quantile(histogram.snapshot(), before, 0.5) == 3.0
     histogram.add(100.0)
-    assert quantile(histogram.spread(), (*histogram.spread().counts[:-1], 0), 0.99) == 4.0
+    assert quantile(histogram.snapshot(), (*histogram.snapshot().counts[:-1], 0), 0.99) == 4.0
 
 
 async def test_first_cpu_usage_sample_excludes_the_cpu_time_spent_on_startup() -> None:
@@ -75,7 +75,7 @@ async def test_first_cpu_usage_sample_excludes_the_cpu_time_spent_on_startup() -
     cpu_s = iter((40.0, 41.0))
     node: Any = SimpleNamespace(image=MetadataImage(), led_replicas={})
     clock: Any = SimpleNamespace(tick=lambda: next(ticks), wall_ms=lambda: 0)
-    activity = Activity(node, node, node, node, clock, measure=lambda: Usage(next(cpu_s)))
+    activity = ActivitySampler(node, node, node, node, clock, measure=lambda: ResourceUsage(next(cpu_s)))
     sampling = asyncio.create_task(activity.run())
     await asyncio.sleep(0)
     sampling.cancel()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import DataLoss
-from raftmq.node.monitoring.partition_scan import LISTED_BYTES, Scan, page
+from raftmq.node.monitoring.partition_scan import LISTED_BYTES, Scan, merge_into_page
 from raftmq.v1 import broker_pb2, types_pb2
 from raftmq.v1.monitoring_pb2 import OffsetRange, ScanPartitionResponse, SearchRecordsRequest
 
@@ -42,7 +42,7 @@ async def all_pages(logs: Mapping[int, Log], **wanted: Any) -> list[tuple[int, i
     rest = [OffsetRange(partition=number, end=log[-1].offset + 1) for number, log in logs.items()]
     while rest:
         scans = [await scan(logs[part.partition], part, **wanted) for part in rest]
-        answer = page(scans, wanted["limit"], oldest_first=wanted["oldest_first"])
+        answer = merge_into_page(scans, wanted["limit"], oldest_first=wanted["oldest_first"])
         assert len(answer.records) <= wanted["limit"]
         found += [(one.partition, one.record.offset) for one in answer.records]
         rest = list(answer.rest)

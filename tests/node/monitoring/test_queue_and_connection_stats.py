@@ -11,7 +11,7 @@ import pytest
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues
-from raftmq.node.monitoring.connections import add_leases
+from raftmq.node.monitoring.connections import add_unacknowledged_counts
 from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES
 from raftmq.node.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.settings import QueueSettings
@@ -93,6 +93,6 @@ def test_connection_list_shows_an_idle_queue_consumer_only_while_it_has_unacked_
     idle = {"topic": "jobs", "group": "g", "is_queue": True, "idle_for": {"seconds": 300}}
     row = Connection(protocol="grpc", consumers=[Consumer(name=name, **idle) for name in ("gone", "hung")])  # type: ignore[arg-type]
     held = [LeaseHolder(partition=at, unacknowledged=2, oldest_unacknowledged={"seconds": 300 + at}) for at in (0, 1)]
-    add_leases(row, {("jobs", "g", "hung"): held})
+    add_unacknowledged_counts(row, {("jobs", "g", "hung"): held})
     assert [consumer.name for consumer in row.consumers] == ["hung"]
     assert (row.unacknowledged, row.oldest_unacknowledged.seconds) == (4, 301)

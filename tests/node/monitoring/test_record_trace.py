@@ -6,7 +6,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Configure
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.monitoring.record_trace import IN_TRANSACTION, RecordTrace, state_of
+from raftmq.node.monitoring.record_trace import IN_TRANSACTION, RecordTrace, describe_record_state
 from raftmq.v1 import monitoring_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 
@@ -20,9 +20,11 @@ def test_message_trace_shows_the_delivery_and_labels_an_ack_made_in_a_transactio
     partition.ask(Configure(GROUP, QueueSettings(lease_ms=50), Offset(0)))
     partition.introduce(0, 1)
     partition.reserve(partition.grant().lease, 0, elapsed=5)
-    assert state_of(partition.machine, GROUP, 0, partition.now) == "leased to w, until its transaction ends"
+    assert (
+        describe_record_state(partition.machine, GROUP, 0, partition.now) == "leased to w, until its transaction ends"
+    )
     partition.end()
-    assert state_of(partition.machine, GROUP, 0, partition.now) == "done"
+    assert describe_record_state(partition.machine, GROUP, 0, partition.now) == "done"
     trace = RecordTrace(0, {GROUP: 50})
     trace.read(entries)
     assert [(kind, worker, detail) for _, _, kind, worker, detail in trace.events] == [

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from raftmq.common.auth.permissions import allow_everything
-from raftmq.health.assessment import Level, Snapshot
+from raftmq.health.assessment import ClusterSnapshot, Level
 from raftmq.node.monitoring import alerts, diagnostics
 from raftmq.node.monitoring.runbooks import PAGES, page_for
 from raftmq.v1 import monitoring_pb2
@@ -27,7 +27,7 @@ def exists(link: str) -> bool:
     return not anchor or anchor in [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
 
-def node_2_reports(**changes: object) -> Snapshot:
+def node_2_reports(**changes: object) -> ClusterSnapshot:
     seen = snapshot()
     answer = seen.survey.views[2]
     views = {**seen.survey.views, 2: replace(answer, view=replace(answer.view, **changes))}
@@ -57,8 +57,8 @@ def test_every_page_for_alerts_and_diagnoses_exists() -> None:
         (node_2_reports(suspect=True), "#disk-snapshots"),
     ],
 )
-def test_alert_and_diagnoses_of_a_problem_name_the_same_page(seen: Snapshot, page: str) -> None:
-    [alert] = alerts.of_nodes(seen)
+def test_alert_and_diagnoses_of_a_problem_name_the_same_page(seen: ClusterSnapshot, page: str) -> None:
+    [alert] = alerts.node_alerts(seen)
     assert page in alerts.with_runbook(alert).detail
     for found in (diagnostics.explain_cluster(seen), diagnostics.explain_node(seen, 2)):
         diagnostics.link_runbook(found)
@@ -74,7 +74,7 @@ def test_alert_and_diagnoses_of_a_problem_name_the_same_page(seen: Snapshot, pag
         (node_2_reports(damage=(LOST,)), "damaged-data.md"),
     ],
 )
-def test_diagnosis_of_a_partition_names_its_runbook(seen: Snapshot, page: str) -> None:
+def test_diagnosis_of_a_partition_names_its_runbook(seen: ClusterSnapshot, page: str) -> None:
     [(topic, partition)] = seen.partitions
     found = diagnostics.explain_partition(seen, topic, partition, allow_everything)
     diagnostics.link_runbook(found, "partition")

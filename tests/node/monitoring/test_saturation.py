@@ -19,11 +19,11 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.health import protobuf_conversion
-from raftmq.health.assessment import Level, Snapshot, health
+from raftmq.health.assessment import ClusterSnapshot, Level, health
 from raftmq.health.types import Saturation, UserLoad
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.monitoring import alerts, diagnostics
-from raftmq.node.monitoring.saturation import MEMORY_WAIT_S, NAME_MAX, is_saturated, saturation
+from raftmq.node.monitoring.saturation import MEMORY_WAIT_S, NAME_MAX, describe_saturation, is_saturated
 from raftmq.node.scheduling.load_history import KEPT_S, SATURATED_SECONDS, Client, WorkClass
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, Scheduler
@@ -53,15 +53,15 @@ def reserve(budget: MemoryBudget, scheduler: Scheduler, user: str, size: int) ->
 
 
 def report(scheduler: Scheduler, budget: MemoryBudget) -> Saturation:
-    return from_message(Saturation, saturation(scheduler, budget))
+    return from_message(Saturation, describe_saturation(scheduler, budget))
 
 
-def with_saturated_node(*users: UserLoad) -> Snapshot:
+def with_saturated_node(*users: UserLoad) -> ClusterSnapshot:
     """Return a snapshot of a healthy cluster, except that node 2 is saturated."""
     well = snapshot()
     assert well.survey is not None
     views = dict(well.survey.views)
-    views[2] = replace(views[2], view=replace(well.views[2], saturation=Saturation(1_500, 0, users)))
+    views[2] = replace(views[2], view=replace(well.node_views[2], saturation=Saturation(1_500, 0, users)))
     return replace(well, survey=replace(well.survey, views=views))
 
 
@@ -99,11 +99,11 @@ async def test_node_is_not_reported_as_overloaded_after_one_slow_request_or_once
     scheduler = Scheduler(lambda: 100.0)
     budget = MemoryBudget(0)
     scheduler.history.add(100.0, Client("replay", "kafka a:1"), WorkClass.NEW, 5.0, 1.0)
-    assert saturation(scheduler, budget) is None
+    assert describe_saturation(scheduler, budget) is None
     overload(scheduler, {("replay", "kafka a:1"): 1.0})
     assert is_saturated(scheduler, budget)
     scheduler.clock = lambda: 100.0 + KEPT_S
-    assert saturation(scheduler, budget) is None
+    assert describe_saturation(scheduler, budget) is None
 
 
 async def test_long_wait_for_memory_marks_a_node_as_overloaded_and_ranks_its_users_by_memory_use(
@@ -142,7 +142,7 @@ async def test_saturation_report_sanitizes_and_truncates_user_names(name: str) -
 def test_overloaded_node_degrades_cluster_health_and_raises_one_alert_naming_its_busiest_users() -> None:
     saturated = with_saturated_node(REPLAY, BACKGROUND)
     state = health(saturated)
-    [alert] = alerts.of_nodes(saturated)
+    [alert] = alerts.node_alerts(saturated)
     diagnosis = diagnostics.explain_node(saturated, 2)
     assert diagnosis is not None
     assert state.level is diagnosis.level is Level.DEGRADED

@@ -14,9 +14,9 @@ from pamqp.commands import Basic
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.monitoring.queue_progress import Backlog, Promise, QueueProgress, Suspect
+from raftmq.node.monitoring.queue_progress import BacklogSample, QueueExpectations, QueueProgress, SuspectMessage
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.server.observe.exposition import render
+from raftmq.server.observe.exposition import render_metrics
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.settings import QueueSettings
@@ -179,7 +179,7 @@ def observed():
             return sim.finish(first.process, call())
 
         async def scrape(node):
-            return render(collect(NodeParts(node.config, CallCounts(), node_core=node.node_core)))
+            return render_metrics(collect(NodeParts(node.config, CallCounts(), node_core=node.node_core)))
 
         sampling = [sim.finish(node.process, start(node.node_core.activity.run())) for node in sim.nodes.values()]
         clients = [cluster.run(start(run_queue(cluster, *case))) for case in CASES]
@@ -268,8 +268,8 @@ def states_of(backlogs):
 
 def test_slow_consumer_is_reported_as_hung_only_when_a_job_takes_far_longer_than_its_usual_ones():
     def working(job):
-        held = Suspect(job, 1 + 120_000 * job, 0, False)
-        return Backlog(delivered=job + 1, acknowledged=job, size=50 - job, in_flight=1, oldest=job, held=held)
+        held = SuspectMessage(job, 1 + 120_000 * job, 0, False)
+        return BacklogSample(delivered=job + 1, acknowledged=job, size=50 - job, in_flight=1, oldest=job, held=held)
 
     states = states_of(working(min(number // 12, 4)) for number in range(90))
     assert set(states[24:80]) == {"HEALTHY"}
@@ -277,22 +277,24 @@ def test_slow_consumer_is_reported_as_hung_only_when_a_job_takes_far_longer_than
 
 
 def holding(number, held, **more):
-    return Backlog(delivered=number + 1, acknowledged=number, in_flight=1, oldest=held.offset, held=held, **more)
+    return BacklogSample(delivered=number + 1, acknowledged=number, in_flight=1, oldest=held.offset, held=held, **more)
 
 
 def test_one_hung_consumer_among_others_is_found_after_half_an_hour():
-    states = states_of(holding(number, Suspect(0, 1, 0, False)) for number in range(181))
+    states = states_of(holding(number, SuspectMessage(0, 1, 0, False)) for number in range(181))
     assert (set(states[:180]), states[180]) == ({"HEALTHY"}, "HUNG_CONSUMER")
 
 
 def test_a_consumer_that_works_through_a_large_prefetch_buffer_is_not_hung():
-    assert set(states_of(holding(number, Suspect(number, 1, 0, False)) for number in range(200))) == {"HEALTHY"}
+    assert set(states_of(holding(number, SuspectMessage(number, 1, 0, False)) for number in range(200))) == {"HEALTHY"}
 
 
 def test_consumer_with_a_long_lease_is_not_hung_until_the_lease_runs_out():
     def extended(number):
         return holding(
-            0, Suspect(0, 1, 0, False, until_ms=1 + 300_000 * (1 + number // 20) - 100_000 * (number // 20)), size=5
+            0,
+            SuspectMessage(0, 1, 0, False, until_ms=1 + 300_000 * (1 + number // 20) - 100_000 * (number // 20)),
+            size=5,
         )
 
     states = states_of(map(extended, range(40)))
@@ -304,14 +306,14 @@ def test_consumer_with_a_long_lease_is_not_hung_until_the_lease_runs_out():
     [(1, 0, "TOO_FEW_CONSUMERS"), (1, 0.1, "HEALTHY"), (1, 100, "TOO_FEW_CONSUMERS"), (-1, 0, "HEALTHY")],
 )
 def test_shrinking_or_rate_limited_backlog_is_not_reported_as_too_few_consumers(step, rate_per_s, state):
-    promise = Promise(rate_per_s=rate_per_s)
-    backlogs = (Backlog(promise, number, number, size=99 + step * number, oldest=number) for number in range(9))
+    promise = QueueExpectations(rate_per_s=rate_per_s)
+    backlogs = (BacklogSample(promise, number, number, size=99 + step * number, oldest=number) for number in range(9))
     assert states_of(backlogs)[-1] == state
 
 
 def test_paused_time_does_not_count_as_time_without_consumers():
     progress = QueueProgress()
     for number in range(23):
-        waiting = Backlog(Promise(0 if number < 20 else 60_000), size=1, ready=1, oldest=0)
+        waiting = BacklogSample(QueueExpectations(0 if number < 20 else 60_000), size=1, ready=1, oldest=0)
         progress.add(10_000 * number, 10, {1: waiting}, lambda _: 0)
         assert not progress.latest[1].unattended_ms

@@ -13,17 +13,17 @@ from raftmq.core.records import compacted_segment as records
 from raftmq.core.records.batch import (
     decode_records,
 )
-from raftmq.core.records.compacted_segment import DELETION, KEY, RECORD, ROW, SegmentRow
-from raftmq.node.io_interfaces import BatchRow, PutHeld, StorageError
+from raftmq.core.records.compacted_segment import DELETION, KEY, RECORD, ROW, SegmentSummary
+from raftmq.node.io_interfaces import BatchRow, PutCompacted, StorageError
 from raftmq.node.partition.compaction import segment
 from raftmq.node.partition.compaction.segment import (
     CompactionStep,
-    first_since,
+    first_offset_since,
     make_slice,
     read_records,
     read_segment_records,
 )
-from raftmq.node.replica.tiers.stored_segment import read_segment
+from raftmq.node.replica.tiers.stored_segment import read_segment_summary
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE
@@ -53,7 +53,7 @@ class CompactedSegment:
     def __init__(self, log: Log) -> None:
         self.log = log
         self.generation = GENERATION
-        self.row = SegmentRow()
+        self.row = SegmentSummary()
         self.first = LogIndex(1)
         self.slices = 0
 
@@ -64,7 +64,7 @@ class CompactedSegment:
             Offset(deletions_before), Offset(log_start),
         )  # fmt: skip
         made = make_slice(self.log.store, order)
-        self.log.store.write([PutHeld(self.generation, made.rows)])
+        self.log.store.write([PutCompacted(self.generation, made.rows)])
         self.row, self.slices = made.segment, self.slices + 1
         if made.last is not None:
             self.first = LogIndex(made.last.index + 1)
@@ -90,16 +90,17 @@ class CompactedSegment:
     def check(self) -> None:
         row = self.row
         assert list(self.read()) == expected(self.log, row.before, row.deletions_before, row.log_start)
-        assert read_segment(self.log.store, self.generation) == row
+        assert read_segment_summary(self.log.store, self.generation) == row
         rows = list(self.log.store.scan_compacted(self.generation, RECORD, KEY))
-        hashes = [records.hash_of_record(records.key_offset(key), value) for key, value in rows]
+        hashes = [records.hash_of_record(records.offset_of_storage_key(key), value) for key, value in rows]
         assert row.digest == sum(int.from_bytes(one, "big") for one in hashes) % 2**128
         assert (row.records, row.size) == (len(rows), sum(len(value) for _, value in rows))
         found = {written.key: written for written in self.read()}
         keys = dict(self.log.store.scan_compacted(self.generation, KEY, DELETION))
         assert keys.keys() == {KEY + records.hash_of_key(key) for key in found if key is not None}
         deletions = [
-            records.key_offset(key) for key, _ in self.log.store.scan_compacted(self.generation, DELETION, b"\4")
+            records.offset_of_storage_key(key)
+            for key, _ in self.log.store.scan_compacted(self.generation, DELETION, b"\4")
         ]
         assert deletions == [written.offset for written in self.read() if written.value is None]
 
@@ -212,8 +213,8 @@ def test_compacted_record_is_found_by_append_time() -> None:
         wanted = next((offset for offset, at in there if at >= wall_ms), None)
         if wanted is None:  # the tests leave the log as it is
             wanted = log.store.offset_at(GENERATION, wall_ms)
-        assert first_since(log.store, GENERATION, wall_ms) == wanted
-    assert first_since(log.store, Generation(99), 0) is None
+        assert first_offset_since(log.store, GENERATION, wall_ms) == wanted
+    assert first_offset_since(log.store, Generation(99), 0) is None
 
 
 def test_corrupt_compacted_segment_raises_storage_error() -> None:
@@ -222,20 +223,20 @@ def test_corrupt_compacted_segment_raises_storage_error() -> None:
     while found.step(end=log.next_index):
         pass
     (key, value), *_ = log.store.scan_compacted(GENERATION, RECORD, KEY)
-    log.store.write([PutHeld(GENERATION, ((key, value[:-1] + b"?"),))])
+    log.store.write([PutCompacted(GENERATION, ((key, value[:-1] + b"?"),))])
     for read in (
         lambda: read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),
         lambda: found.step(log_start=log.next_offset),
     ):
         with pytest.raises(StorageError, match="a compacted segment fails its checksum"):
             read()
-    log.store.write([PutHeld(GENERATION, ((key, value),))])
+    log.store.write([PutCompacted(GENERATION, ((key, value),))])
     found.row = replace(found.row, records=1)
     with pytest.raises(StorageError, match="do not match its stored totals"):
         found.step(log_start=log.next_offset)
-    log.store.write([PutHeld(GENERATION, ((ROW, b"?"),))])
+    log.store.write([PutCompacted(GENERATION, ((ROW, b"?"),))])
     with pytest.raises(StorageError, match="summary of a compacted segment cannot be decoded"):
-        read_segment(log.store, GENERATION)
+        read_segment_summary(log.store, GENERATION)
 
 
 class CompactingStore(MemoryStore):

@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import LogIndex, NodeId
 from raftmq.node.io_interfaces import SnapshotEnd, SnapshotEntries, SnapshotPart, SnapshotState
 from raftmq.node.partition.compaction import policy, segment
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.node.partition.compaction.segment import make_slice
 from raftmq.node.partition.compaction.steps import begin_step
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
@@ -31,7 +31,7 @@ def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_all_replicas_compact_to_the_same_latest_record_per_key(world: World) -> None:
     leader = world.elect()
     table = Table(world)
-    world.compact(Compaction(delete_retention_ms=60_000))
+    world.compact(CompactionSettings(delete_retention_ms=60_000))
     fill(table, leader, Random(1), 60)
     world.run(2 * TRIM_INTERVAL)
     assert world.run(20_000, lambda: settled(world))
@@ -54,7 +54,7 @@ def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(w
     """A partition takes records all the time, so each round would otherwise discard the slice that is being built."""
     leader = world.elect()
     table = Table(world)
-    world.compact(Compaction())
+    world.compact(CompactionSettings())
     fill(table, leader, Random(1), 30)
     assert world.run(4 * TRIM_INTERVAL, lambda: world.group(leader).compaction_state.is_due(world.group(leader)))
     group = world.group(leader)
@@ -78,7 +78,7 @@ def test_offline_follower_receives_the_compacted_segment_by_snapshot() -> None:
     world.run(1_000)
     world.crash(down)
     world.run(WAITED_FOR)
-    world.compact(Compaction())
+    world.compact(CompactionSettings())
     fill(table, leader, Random(3), 60, keys=100)
     world.run(2 * TRIM_INTERVAL)
     assert world.group(leader).row.raft_start > 50
@@ -100,12 +100,12 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
     fill(table, leader, Random(2), 5)
     world.run(1_000)
     world.cut_off(down)
-    world.compact(Compaction())
+    world.compact(CompactionSettings())
     fill(table, leader, Random(3), 30)
     world.run(WAITED_FOR + 2 * TRIM_INTERVAL)
     begins = world.group(leader).row.raft_start
     assert begins > 20
-    world.compact(Compaction(min_lag_ms=10**9))
+    world.compact(CompactionSettings(min_lag_ms=10**9))
     table.transact((b"1", b"aborted"), commit=False)
     fill(table, leader, Random(4), 10)
 
@@ -119,7 +119,7 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
         world.run(5)
     last = received[-1]
     assert isinstance(last, SnapshotEntries)
-    world.compact(Compaction())
+    world.compact(CompactionSettings())
     world.run(2 * TRIM_INTERVAL)
     assert begins < world.group(leader).row.raft_start <= last.entries[-1].index
     assert not list(world.group(leader).machine.transactions)  # type: ignore[union-attr]
@@ -137,7 +137,9 @@ def test_compacted_segments_stay_correct_under_random_crashes_and_link_failures(
     """Processes die in the middle of slices and of snapshots, leaders change, links break."""
     rng = Random(seed)
     world = World(seed=seed, held_bytes_max=rng.choice((0, 1 << 30))).create_group()
-    world.compact(Compaction(delete_retention_ms=rng.choice((0, 20_000)), min_dirty_percent=rng.choice((0, 50))))
+    world.compact(
+        CompactionSettings(delete_retention_ms=rng.choice((0, 20_000)), min_dirty_percent=rng.choice((0, 50)))
+    )
     world.part_bytes = 300
     world.fold_delay = 300
     for node in world.nodes.values():

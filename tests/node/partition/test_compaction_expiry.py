@@ -23,14 +23,14 @@ def test_retention_scan_of_a_compacted_segment_resumes_at_the_oldest_record_it_l
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise every check would pass the deleted rows of all replaced records again."""
-    oldest_record = expiry.oldest_record
+    oldest_record = expiry.oldest_record_offset
     begins = []
 
     def recorded(*args: Any, **options: Any) -> Any:
         begins.append(options["begin"])
         return oldest_record(*args, **options)
 
-    monkeypatch.setattr(expiry, "oldest_record", recorded)
+    monkeypatch.setattr(expiry, "oldest_record_offset", recorded)
 
     async def scenario(client: Client) -> None:
         async with client:

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.node.partition.compaction.policy import LITTLE_BYTES, LITTLE_MS, Compaction, plan_compaction
+from raftmq.node.partition.compaction.policy import LITTLE_BYTES, LITTLE_MS, CompactionSettings, plan_compaction
 from raftmq.node.replica.log import Extents
 from tests.node.storage.build import LogBuilder
 
-EAGER = Compaction(min_dirty_percent=0)
+EAGER = CompactionSettings(min_dirty_percent=0)
 
 
 def extents(*sizes: int) -> Extents:
@@ -23,7 +23,7 @@ def extents(*sizes: int) -> Extents:
     return found
 
 
-def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[int, int] | None:
+def plan(found: Extents, wanted: CompactionSettings = EAGER, **changes: int) -> tuple[int, int] | None:
     """Return the first offset and the first log index that stay uncompacted."""
     given = {
         "folded": 0, "base_bytes": 0, "most": 1 << 40, "wall_ms": 100_000, "needed_from": 1 << 40,
@@ -34,7 +34,7 @@ def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[in
 
 def test_newest_batch_is_compacted_once_the_partition_is_idle() -> None:
     found = extents(*[10] * 5)
-    wanted = Compaction(max_lag_ms=1, includes_newest=True)
+    wanted = CompactionSettings(max_lag_ms=1, includes_newest=True)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS - 1) == (4, 5)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS) == (5, 6)
     assert plan(found, wanted, most=4) == (4, 5)
@@ -66,7 +66,7 @@ def test_compaction_skips_records_not_yet_consumed_or_younger_than_the_minimum_l
     found = extents(*[10] * 5)
     assert plan(found, most=2) == (2, 3)
     assert plan(found, most=0) is None
-    assert plan(found, Compaction(min_lag_ms=97_000, min_dirty_percent=0)) == (3, 4)
+    assert plan(found, CompactionSettings(min_lag_ms=97_000, min_dirty_percent=0)) == (3, 4)
 
 
 def test_compaction_keeps_entries_for_a_lagging_replica_up_to_a_byte_limit() -> None:
@@ -99,5 +99,5 @@ def test_compaction_of_less_than_1_mib_of_new_records_waits_until_they_are_15_se
 def test_compaction_lag_of_restored_records_counts_from_the_restore() -> None:
     found = extents(*[10] * 5)
     found.restored_ms = 90_000
-    assert plan(found, Compaction(min_lag_ms=20_000, min_dirty_percent=0)) is None
+    assert plan(found, CompactionSettings(min_lag_ms=20_000, min_dirty_percent=0)) is None
     assert plan(found, replace(EAGER, min_lag_ms=10_000)) == (Offset(4), LogIndex(5))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import GroupId, Offset, Term, Tick
-from raftmq.core.consumer_groups.retention_offsets import Consumers
+from raftmq.core.consumer_groups.retention_offsets import ConsumerProgress
 from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
 from raftmq.node.partition.leader.depth_limits import FRESH_MS, ConsumedPositions
@@ -22,7 +22,7 @@ TOLD_AT = Tick(5_000)
 
 def test_cached_consumer_offset_is_not_trusted_for_log_trimming_once_it_is_stale() -> None:
     backlog = ConsumedPositions(lambda _: None)
-    backlog.update({GROUP: Consumers(Offset(7), is_awaited=False)}, TOLD_AT, {})
+    backlog.update({GROUP: ConsumerProgress(Offset(7), is_awaited=False)}, TOLD_AT, {})
     assert backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS))
     assert not backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS + 1))
 
@@ -38,9 +38,9 @@ def test_only_a_partition_leader_reports_the_start_offset_for_new_consumer_group
     machine = Partition(QueueSettings(retention=QueueRetention.DELETE_ON_ACK), 10).machine
     group: Any = SimpleNamespace(machine=machine, node=SimpleNamespace(term=Term(3)), is_leader=False)
     backlog = ConsumedPositions(lambda _: group)
-    assert backlog.announce([GROUP], TOLD_AT) == {}
+    assert backlog.announce_start_offsets([GROUP], TOLD_AT) == {}
     group.is_leader = True
-    assert backlog.announce([GROUP], TOLD_AT) == {GROUP: (3, 0)}
+    assert backlog.announce_start_offsets([GROUP], TOLD_AT) == {GROUP: (3, 0)}
 
 
 def test_consumer_offset_cache_is_never_considered_stale_on_a_node_that_does_not_poll_offsets() -> None:

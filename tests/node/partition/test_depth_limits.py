@@ -20,7 +20,7 @@ from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import MessageTooLarge, NoLeader, Outcome, OverflowDropped, Overloaded, QueueFull
 from raftmq.node.partition.leader.append import Ack, Acks
-from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_that_fits
+from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_offset_within_limit
 from raftmq.node.partition.leader.depth_limits import DepthContext, DepthLimiter, Overflows
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Extents, Proposal
@@ -66,7 +66,7 @@ def test_partition_backlog_bytes_count_only_the_unread_part_of_a_batch() -> None
     extents = extents_of(log)
     assert measure_depth(extents, Offset(99), Offset(100), 0, wall_ms=0).bytes == -(-log[0].stored_bytes // 100)
     limit = DepthLimit(max_bytes=log[0].stored_bytes // 2, overflow=Overflow.DROP_OLDEST)
-    start = start_that_fits(limit, extents, Offset(0), Offset(100), 0, wall_ms=0)
+    start = start_offset_within_limit(limit, extents, Offset(0), Offset(100), 0, wall_ms=0)
     assert 50 <= start <= 53
 
 
@@ -85,7 +85,7 @@ def test_drop_oldest_leaves_a_backlog_within_all_limits(
     end = log[-1].next_offset
     low_offset = Offset(min(low, end))
     extents = extents_of(log)
-    start = start_that_fits(limit, extents, low_offset, end, 0, wall_ms=len(counts))
+    start = start_offset_within_limit(limit, extents, low_offset, end, 0, wall_ms=len(counts))
     assert low_offset <= start <= max(end, low_offset)
     left = measure_depth(extents, start, end, 0, wall_ms=len(counts))
     assert left.exceeded_limit(limit) is None, (start, left)
@@ -121,8 +121,8 @@ def test_backlog_age_of_restored_records_counts_from_the_restore() -> None:
     extents.restored_ms = 90_000
     limit = DepthLimit(max_age_ms=5_000, overflow=Overflow.DROP_OLDEST)
     assert measure_depth(extents, Offset(0), Offset(1), 0, wall_ms=95_000).age_ms == 5_000
-    assert start_that_fits(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_000) == 0
-    assert start_that_fits(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_001) == 1
+    assert start_offset_within_limit(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_000) == 0
+    assert start_offset_within_limit(limit, extents, Offset(0), Offset(1), 0, wall_ms=95_001) == 1
 
 
 # -- policies ----------------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ def test_drop_lowest_priority_admits_a_large_low_priority_batch_only_to_an_empty
 def partition(monkeypatch: pytest.MonkeyPatch) -> Iterator[Partition]:
     # Limits come with the calls here. That of the topic is never reached; L13 would hold the log to it, but by it the
     # leader asks who reads.
-    monkeypatch.setattr(log, "_is_bound", lambda _image, _topic: False)
+    monkeypatch.setattr(log, "_is_trimmed_only_by_limits", lambda _image, _topic: False)
     with formed(Partition()) as cluster:
         leader = cluster.leader()
         wish = CreateTopic(

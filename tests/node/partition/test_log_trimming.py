@@ -66,13 +66,13 @@ def test_trimmed_log_survives_a_restart(world: World) -> None:
     assert starts(world) == {(25, 27)}
     fill(world, leader, 1)  # trims need no sync of their own; this one takes them along
     world.run(100)
-    chain = world.group(leader).end_chain
+    chain = world.group(leader).end_chain_hash
     for number in (1, 2, 3):
         world.crash(number)
     for number in (1, 2, 3):
         world.restart(number)
         assert world.group(number).row.raft_start == 27
-        assert world.group(number).end_chain == chain
+        assert world.group(number).end_chain_hash == chain
         check_disk(world, number)
     leader = world.elect()
     fill(world, leader, 10)

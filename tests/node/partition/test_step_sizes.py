@@ -16,7 +16,7 @@ from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues import state_machine as queues
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.state_machine_factory import machine_of
+from raftmq.core.state_machine_factory import new_machine_for_group
 from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica.log import EXTENTS_MAX
 from raftmq.node.replica.snapshots import capture, install
@@ -90,7 +90,10 @@ def measure_pages(size: int, run: Run) -> None:
         run("snapshot", cluster.until_equal)
         assert cluster.node_core(away).received.stats.done == 1
 
-        run("start", lambda: load_machine(machine_of, cluster.group(lead, GROUP).row, cluster.nodes[lead].store))
+        run(
+            "start",
+            lambda: load_machine(new_machine_for_group, cluster.group(lead, GROUP).row, cluster.nodes[lead].store),
+        )
 
         cluster.node_core(lead).maintenance.apply_to(GROUP, None, Window(size, age_ms=1), None)
         run("expiry of ids", lambda: cluster.pass_time(2))

@@ -22,7 +22,7 @@ def test_produce_metrics_count_records_bytes_and_latency_of_acked_batches() -> N
     traffic.count_acknowledged(GROUP, BATCH, Acks.ALL, ACK)
     traffic.count_acknowledged(GROUP, BATCH, Acks.QUORUM, ACK)
     assert traffic.produced == {GROUP: Flow(2, 8, 2 * len(BATCH.payload))}
-    assert {name: stage.spread().total for name, stage in traffic.stages.items()} == pytest.approx(
+    assert {name: stage.snapshot().total for name, stage in traffic.stages.items()} == pytest.approx(
         {"queue": 0.002, "sync": 0.04, "replication": 0.006}
     )
 
@@ -32,14 +32,14 @@ def test_produce_with_acks_leader_or_none_adds_no_fsync_or_replication_latency_s
     traffic = Traffic()
     traffic.count_acknowledged(GROUP, BATCH, acks, ACK)
     assert traffic.produced[GROUP].batches == 1
-    assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
+    assert all(sum(stage.snapshot().counts) == 0 for stage in traffic.stages.values())
 
 
 def test_duplicate_batch_is_not_counted_in_produce_throughput_or_latency_metrics() -> None:
     traffic = Traffic()
     traffic.count_acknowledged(GROUP, BATCH, Acks.ALL, replace(ACK, duplicate=True))
     assert traffic.produced == {}
-    assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
+    assert all(sum(stage.snapshot().counts) == 0 for stage in traffic.stages.values())
 
 
 def test_fetch_counters_sum_batches_records_and_bytes_and_are_removed_with_the_partition() -> None:

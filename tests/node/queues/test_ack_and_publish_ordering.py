@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import Extend, Extended, Hold, Settle, SettleKind
+from raftmq.core.partition.queues.commands import Extend, HoldRecordCopy, LeaseExtended, Settle, SettleKind
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import DeadlineExceeded, MessageTooLarge, NotLeader, Outcome
 from raftmq.node.partition.leader.append import Ack
@@ -50,7 +50,7 @@ async def test_ack_and_publish_calls_waiting_behind_a_lease_extension_append_in_
     first = start_ack_and_publish(host, publish_request(0, b"one"))
     second = start_ack_and_publish(host, publish_request(1, b"two"))
     await drive(world, before, first, second)
-    assert isinstance(before.result()[0], Extended)
+    assert isinstance(before.result()[0], LeaseExtended)
     answers = first.result(), second.result()
     assert all(isinstance(answer, Ack) for answer in answers)
     assert world.run(5_000, lambda: depths(world) == [(2, 0)] * 3)
@@ -113,7 +113,7 @@ async def test_oversized_queue_operation_is_rejected_before_the_append(monkeypat
     world = leased()
     driver = host_of(world).driver(PARTITION)
     before = world.group(world.elect()).node.last_index
-    task = asyncio.create_task(driver.execute([Hold(Offset(0), bytes(20_000))], LIMIT_MS))
+    task = asyncio.create_task(driver.execute([HoldRecordCopy(Offset(0), bytes(20_000))], LIMIT_MS))
     with pytest.raises(MessageTooLarge):
         await task
     assert world.group(world.elect()).node.last_index == before

@@ -20,7 +20,7 @@ from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, Queue
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
-from raftmq.core.partition.queues.state_machine import Bounds, Queues
+from raftmq.core.partition.queues.state_machine import LogBounds, Queues
 from raftmq.core.records.manifest import Manifest
 from raftmq.errors import DataLoss, LeadershipLost, OffsetOutOfRange, Overloaded, QueuePaused, UnknownQueueGroup
 from raftmq.node import queues as package
@@ -31,7 +31,7 @@ from raftmq.node.queues.outputs import ReadRecords
 from raftmq.node.queues.pending_receives import NOTHING, ReceiveLease
 from raftmq.node.queues.queue_leader import QueueLeader
 from raftmq.node.queues.read_ahead import AHEAD, STEP_AHEAD
-from raftmq.node.queues.record_cache import ENQUEUE_MAX, Ages, DecodedBatch
+from raftmq.node.queues.record_cache import ENQUEUE_MAX, AppendTimeResult, DecodedBatch
 from raftmq.node.queues.request_types import ReceiveRequest
 from raftmq.node.queues.settings import SettingsContext
 from raftmq.node.replica.log import Extents, Stamp
@@ -118,13 +118,13 @@ class Partition:
         if isinstance(read, ReadRecords):
             read.done(self._batches(read.first, read.end))
         else:
-            read.done(Ages(1, self.next_offset if read.until_ms >= 1 else Offset(0)))
+            read.done(AppendTimeResult(1, self.next_offset if read.until_ms >= 1 else Offset(0)))
 
     def commit(self):
         entry = self.entries.popleft()
         ops = tuple(one.op for one in entry if one.op is not None)
         now = Now(*self.stamp())
-        self.leader.outputs.on_applied(entry, self.queues.apply(QueueCommand(ops), now, Bounds(0, self.next_offset)))
+        self.leader.outputs.on_applied(entry, self.queues.apply(QueueCommand(ops), now, LogBounds(0, self.next_offset)))
         return ops
 
     def run(self):
@@ -404,4 +404,4 @@ def close_at_random(rng, settings, is_deleted):
         outputs.on_applied(entry, LeadershipLost("another node leads"))
     assert [len(own) for own in answers] == [1] * len(answers)
     assert outputs.reads == reads
-    assert not outputs.has_ops
+    assert not outputs.has_unfinished_ops

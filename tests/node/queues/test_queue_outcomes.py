@@ -8,14 +8,14 @@ import pytest
 
 from raftmq.common.ids import LeaseId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import Extend, Extended, QueueAnswer, QueueOp, SettleKind, Status
+from raftmq.core.partition.queues.commands import Extend, LeaseExtended, QueueAnswer, QueueOp, SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import RecordState
-from raftmq.core.partition.queues.settings import AtEnd
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
+from raftmq.core.partition.queues.settings import RetriesExhaustedAction
 from raftmq.errors import LeadershipLost, NotLeader, Outcome, Overloaded, RaftmqError
 from raftmq.node.queues import peek
 from raftmq.node.queues.group_calls import GroupCalls
-from raftmq.node.queues.peek import ParkedFilter, RedriveCount, RedriveRequest, describe, offsets_in
+from raftmq.node.queues.peek import ParkedFilter, RedriveCount, RedriveRequest, describe, offsets_in_delivery_state
 from raftmq.node.queues.request_types import DeliveryToken, ExtendRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from tests.clock import LoopClock
@@ -49,7 +49,7 @@ async def test_partly_applied_lease_extension_has_an_unknown_outcome(
     rejection: RaftmqError, expected: type[RaftmqError]
 ) -> None:
     group = group_of(leased())
-    answers: list[QueueAnswer | RaftmqError] = [Extended(1), rejection]
+    answers: list[QueueAnswer | RaftmqError] = [LeaseExtended(1), rejection]
 
     def submit(op: QueueOp, done, *_) -> None:
         assert isinstance(op, Extend)
@@ -127,9 +127,11 @@ async def test_ack_reusing_another_messages_idempotency_key_always_reports_alrea
         assert acking.result() == status
 
 
-@pytest.mark.parametrize(("end", "status"), [(AtEnd.PARK, Status.PARKED), (AtEnd.DROP, Status.DROPPED)])
+@pytest.mark.parametrize(
+    ("end", "status"), [(RetriesExhaustedAction.PARK, Status.PARKED), (RetriesExhaustedAction.DROP, Status.DROPPED)]
+)
 async def test_retried_nack_of_a_last_delivery_attempt_still_reports_the_message_dead_lettered_or_dropped(
-    end: AtEnd, status: Status
+    end: RetriesExhaustedAction, status: Status
 ) -> None:
     """Otherwise a worker that lost the first response would expect the message to be redelivered."""
     world = leased(2, Rules(lease_ms=500, attempts_max=1, at_end=end))
@@ -146,7 +148,7 @@ def test_peek_shows_the_worker_and_remaining_lease_of_each_message() -> None:
     for worker, count in (("a", 2), ("b", 1), ("c", 3)):
         partition.grant(count, worker=worker, lease_ms=1_000)
     partition.ack(LeaseId(3), 4)
-    found = offsets_in(partition.group, RecordState.LEASED, 1, 10)
+    found = offsets_in_delivery_state(partition.group, RecordState.LEASED, 1, 10)
     peeked = describe(partition.group, RecordState.LEASED, found, (400, 0))
     assert [(one.offset, one.worker, one.attempts) for one in peeked] == [
         (1, "a", 1), (2, "b", 1), (3, "c", 1), (5, "c", 1)

@@ -173,7 +173,7 @@ def test_redrive_and_dead_letter_forwarding_ignore_offsets_that_are_not_dead_let
     count = queue.run_there(redrive(queue.queues, queue.known, 10, {0, 1, 7}, dry_run=True))
     assert count == RedriveCount(1, 0, 0)
     group = QueueId(queue.known.id)
-    for op in (commands.Redrive(group, (1, 7)), commands.Routed(group, (1, 7), True, (1, 1))):
+    for op in (commands.Redrive(group, (1, 7)), commands.MarkDeadLettersRouted(group, (1, 7), True, (1, 1))):
         leader = queue.run_there(queue.queues.group(GROUP, queue.known))
         queue.run_there(leader.execute(op, LIMIT_MS))
     assert list(queue.machine.queues.groups[group].parked.offsets) == [0]
@@ -185,7 +185,7 @@ def test_raft_command_to_exempt_a_message_from_retention_is_rejected_if_no_queue
     queue.rule(queue.take())
     for offset in (0, 7):
         leader = queue.run_there(queue.queues.group(GROUP, queue.known))
-        answer = queue.run_there(leader.execute(commands.Hold(Offset(offset), b"record"), LIMIT_MS))
+        answer = queue.run_there(leader.execute(commands.HoldRecordCopy(Offset(offset), b"record"), LIMIT_MS))
         assert answer == Rejected(RejectReason.NOT_NEEDED)
     assert queue.machine.queues.held.bytes == 0
 

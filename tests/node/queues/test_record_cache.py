@@ -20,10 +20,10 @@ from raftmq.node.queues.record_cache import (
     Held,
     RecordCache,
     Records,
+    decode_held_record,
     delivery_options,
+    encode_held_record,
     enqueue_op,
-    pack_held,
-    unpack_held,
 )
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
@@ -61,7 +61,7 @@ def test_out_of_range_priority_delivery_time_and_expiry_are_clamped_when_enqueue
     special = delivery_options(Offset(0), record)
     introduction = Enqueue(QueueId(1), Offset(0), Offset(1), options=() if special is None else (special,))
     command = QueueCommand((introduction,))
-    assert commands.decode(commands.encode(command), commands.version_of(command)) == command
+    assert commands.decode(commands.encode(command), commands.required_entry_version(command)) == command
     if special is not None:
         assert special.priority <= PRIORITY_MAX
         assert 0 <= special.deliver_at_ms <= TIMESTAMP_MAX_MS
@@ -85,7 +85,7 @@ async def test_undecodable_batch_yields_unreadable_placeholder_records() -> None
     assert good.is_readable
     assert good.records[0].value == b"good"
     for batch, offset in ((broken, Offset(2)), (good, Offset(3))):
-        kept = unpack_held(offset, pack_held(batch, offset))
+        kept = decode_held_record(offset, encode_held_record(batch, offset))
         place = offset - batch.base_offset
         assert kept == replace(batch, base_offset=offset, records=[batch.records[place]], size=kept.size)
 
@@ -152,7 +152,7 @@ async def test_queue_read_falls_back_to_a_messages_saved_copy_if_retention_trims
     async def trimmed(_: Offset, __: int) -> list[BatchRow]:
         found = await Records(whole, held_in({}), RecordCache()).batch_at(Offset(0))
         assert found is not None
-        held[0] = pack_held(found, Offset(0))
+        held[0] = encode_held_record(found, Offset(0))
         raise OffsetOutOfRange("the log begins later")
 
     found = await Records(trimmed, held_in(held), RecordCache()).batch_at(Offset(0))
@@ -187,7 +187,7 @@ async def test_message_that_is_both_in_the_log_and_in_a_copy_saved_from_retentio
     records = Records(read, held_in(held), RecordCache())
     whole = await Records(read, held_in({}), RecordCache()).batch_at(Offset(0))
     assert whole is not None
-    held[1] = pack_held(whole, Offset(1))
+    held[1] = encode_held_record(whole, Offset(1))
     found = [await records.batch_at(Offset(1)), await records.batch_at(Offset(2))]
     ordered = QueueSettings(ordered_by_key=True, fair_by="key")
     introduction = enqueue_op(QueueId(1), ordered, Offset(1), [one for one in found if one is not None])
@@ -195,7 +195,7 @@ async def test_message_that_is_both_in_the_log_and_in_a_copy_saved_from_retentio
     assert len(introduction.keys) == len(introduction.lanes) == 3
     assert [special.offset for special in introduction.options] == [1, 2, 3]
     command = QueueCommand((introduction,))
-    taken = commands.decode(commands.encode(command), commands.version_of(command))
+    taken = commands.decode(commands.encode(command), commands.required_entry_version(command))
     assert isinstance(taken, QueueCommand)
     assert [list(taken.ops[0].keys)] == [introduction.keys]  # type: ignore[union-attr]
 

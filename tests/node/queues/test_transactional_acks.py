@@ -11,7 +11,7 @@ import pytest
 
 from raftmq.common.ids import LeaseId, NodeId, ProducerId
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
-from raftmq.core.partition.queues.commands import QueueAnswer, Reserve, Settled, Status
+from raftmq.core.partition.queues.commands import AckInTransaction, QueueAnswer, Settled, Status
 from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
@@ -45,7 +45,7 @@ class LeasedPartition:
     ) -> list[QueueAnswer | RaftmqError]:
         """Submit a transactional acknowledgement, and return a list that receives the response."""
         answers: list[QueueAnswer | RaftmqError] = []
-        op = Reserve(GROUP, LeaseId(1), SECRET, (offset,), SHOP, epoch)
+        op = AckInTransaction(GROUP, LeaseId(1), SECRET, (offset,), SHOP, epoch)
         self.queues.submit(op, answers.append, enlistment)
         await asyncio.sleep(0)
         return answers

@@ -12,7 +12,7 @@ from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
 from raftmq.errors import DataLoss, NotReady, Overloaded
 from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead
 from raftmq.node.replica.snapshots import backup_reader
-from raftmq.node.replica.snapshots.backup_reader import AT_ONCE, LogCopies
+from raftmq.node.replica.snapshots.backup_reader import AT_ONCE, BackupReader
 from raftmq.node.replica.stored_state import StateDigest
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import assert_replicas_converge
@@ -32,8 +32,8 @@ def world() -> World:
     return world
 
 
-def copies(world: World, number: int) -> LogCopies:
-    return LogCopies(world.nodes[NodeId(number)].replicas, Disk(world, number), 1 << 40)
+def copies(world: World, number: int) -> BackupReader:
+    return BackupReader(world.nodes[NodeId(number)].replicas, Disk(world, number), 1 << 40)
 
 
 async def test_backup_reads_the_same_log_and_a_matching_state_snapshot_from_every_replica(world: World) -> None:
@@ -87,7 +87,7 @@ async def test_log_trimmed_during_a_backup_read_is_not_treated_as_damage(world: 
                 group.row = replace(group.row, raft_start=LogIndex(first + 1))
             raise DataLoss("it is not there")
 
-    source = LogCopies(world.nodes[NodeId(1)].replicas, Trimmed(world, 1), 1 << 40)
+    source = BackupReader(world.nodes[NodeId(1)].replicas, Trimmed(world, 1), 1 << 40)
     with pytest.raises(NotReady):
         await source.entries(GROUP, FIRST, group.machine.applied_index, 1 << 20)
     assert len(tries) == 2
@@ -102,7 +102,7 @@ async def test_backup_reads_share_one_rate_limit(world: World, monkeypatch: pyte
         slept.append(seconds)
         await pause(0)
 
-    source = LogCopies(world.nodes[NodeId(1)].replicas, Disk(world, 1), 10)
+    source = BackupReader(world.nodes[NodeId(1)].replicas, Disk(world, 1), 10)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     last = world.group(1).machine.applied_index
     parts = [await source.entries(GROUP, FIRST, last, 1 << 20) for _ in range(2)]

@@ -13,18 +13,18 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import NodeId
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.errors import NotEnoughReplicas, Outcome, StorageFull
-from raftmq.node.io_interfaces import Channel, DiskLevel, Frame, StorageError, StorageExhausted
+from raftmq.node.io_interfaces import Channel, DiskSpaceLevel, Frame, StorageError, StorageExhausted
 from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica import resource_limits
-from raftmq.node.replica.resource_limits import Space, SpaceWatch, Watermark, measure
+from raftmq.node.replica.resource_limits import DiskSpace, DiskSpaceMonitor, DiskWatermark, measure
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 from tests.support.replica.world import World
 
 pytestmark = pytest.mark.extended
 
-AMPLE, LOW, FULL = DiskLevel
+AMPLE, LOW, FULL = DiskSpaceLevel
 CAPACITY = 10_000
 
 
@@ -32,38 +32,40 @@ CAPACITY = 10_000
 
 
 def test_disk_space_status_changes_at_the_low_and_full_watermarks_with_hysteresis() -> None:
-    mark = Watermark(10, 1 << 40)
+    mark = DiskWatermark(10, 1 << 40)
     levels = [
         (2_000, AMPLE), (1_000, AMPLE), (999, LOW), (1_199, LOW), (1_200, AMPLE), (500, LOW), (499, FULL),
         (599, FULL), (600, LOW), (400, FULL), (1_200, AMPLE), (0, FULL),
     ]  # fmt: skip
-    assert [(free, mark.observe(Space(free, CAPACITY))) for free, _ in levels] == levels
+    assert [(free, mark.observe(DiskSpace(free, CAPACITY))) for free, _ in levels] == levels
 
 
 def test_disk_without_free_inodes_counts_as_full() -> None:
-    mark = Watermark(10, 1 << 40)
+    mark = DiskWatermark(10, 1 << 40)
     levels = [(None, AMPLE), (64, AMPLE), (63, LOW), (31, FULL), (37, FULL), (38, LOW), (80, AMPLE)]
-    assert [(files, mark.observe(Space(CAPACITY, CAPACITY, files))) for files, _ in levels] == levels
-    assert mark.observe(Space(999, CAPACITY, 1_000)) is LOW
-    assert Watermark(0, 1 << 40).observe(Space(CAPACITY, CAPACITY, 0)) is AMPLE, "never refuse, somebody said"
+    assert [(files, mark.observe(DiskSpace(CAPACITY, CAPACITY, files))) for files, _ in levels] == levels
+    assert mark.observe(DiskSpace(999, CAPACITY, 1_000)) is LOW
+    assert DiskWatermark(0, 1 << 40).observe(DiskSpace(CAPACITY, CAPACITY, 0)) is AMPLE, "never refuse, somebody said"
 
 
 def test_unflushed_bytes_count_against_free_disk_space() -> None:
     """RocksDB must flush them before anything can be deleted."""
-    mark = Watermark(10, 1 << 40)
-    assert mark.observe(Space(1_900, CAPACITY, unflushed=900)) is AMPLE
-    assert mark.observe(Space(1_900, CAPACITY, unflushed=901)) is LOW
-    assert mark.observe(Space(1_900, CAPACITY, unflushed=1_401)) is FULL
-    assert Watermark(0, 1 << 40).observe(Space(100, CAPACITY, unflushed=900)) is AMPLE, "never refuse, somebody said"
+    mark = DiskWatermark(10, 1 << 40)
+    assert mark.observe(DiskSpace(1_900, CAPACITY, unflushed=900)) is AMPLE
+    assert mark.observe(DiskSpace(1_900, CAPACITY, unflushed=901)) is LOW
+    assert mark.observe(DiskSpace(1_900, CAPACITY, unflushed=1_401)) is FULL
+    assert DiskWatermark(0, 1 << 40).observe(DiskSpace(100, CAPACITY, unflushed=900)) is AMPLE, (
+        "never refuse, somebody said"
+    )
 
 
 @pytest.mark.parametrize(("percent", "size", "floor"), [(5, 1 << 40, 500), (5, 300, 300), (0, 300, 0), (5, 0, 0)])
 def test_free_disk_watermark_is_the_smaller_of_its_percentage_and_bytes_and_zero_disables_it(
     percent: int, size: int, floor: int
 ) -> None:
-    mark = Watermark(percent, size)
-    assert mark.floor(Space(0, CAPACITY)) == floor
-    assert mark.observe(Space(0, CAPACITY)) is (FULL if floor else AMPLE)
+    mark = DiskWatermark(percent, size)
+    assert mark.min_free_bytes(DiskSpace(0, CAPACITY)) == floor
+    assert mark.observe(DiskSpace(0, CAPACITY)) is (FULL if floor else AMPLE)
 
 
 def test_free_space_is_measured_on_a_real_file_system(tmp_path: Path) -> None:
@@ -81,17 +83,17 @@ class FakeFileSystem:
         self.free = CAPACITY
         self.error: OSError | None = None
         self.broken: Exception | None = None
-        self.levels: list[DiskLevel] = []
+        self.levels: list[DiskSpaceLevel] = []
         self.reclaimed = 0
         self.failures: list[StorageError] = []
-        self.watch = SpaceWatch(
-            self._look, Watermark(10, CAPACITY), self.levels.append, self._reclaim, self.failures.append
+        self.watch = DiskSpaceMonitor(
+            self._look, DiskWatermark(10, CAPACITY), self.levels.append, self._reclaim, self.failures.append
         )
 
-    def _look(self) -> Space:
+    def _look(self) -> DiskSpace:
         if self.error is not None:
             raise self.error
-        return Space(self.free, CAPACITY)
+        return DiskSpace(self.free, CAPACITY)
 
     def _reclaim(self, spare: int) -> None:
         assert spare == self.free // 2
@@ -109,7 +111,7 @@ async def test_disk_space_monitor_logs_only_level_changes_and_reclaims_space_onc
     # Under another name than "level", which in a log line is the line's own.
     assert [line["disk"] for line in logs] == ["low", "full", "low", "ample"]
     assert disk.reclaimed == 1
-    assert (disk.watch.level, disk.watch.floor) == (AMPLE, 1_000)
+    assert (disk.watch.level, disk.watch.min_free_bytes) == (AMPLE, 1_000)
 
 
 async def test_disk_space_monitor_reclaims_space_again_after_its_interval(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +165,7 @@ def partition() -> Iterator[Partition]:
         yield cluster
 
 
-def set_disk(partition: Partition, level: DiskLevel, *numbers: int) -> None:
+def set_disk(partition: Partition, level: DiskSpaceLevel, *numbers: int) -> None:
     for number in numbers:
         partition.node_core(number).replicas.heartbeats.disk = level
 
@@ -296,7 +298,7 @@ def test_leader_sends_no_records_to_a_full_follower_until_it_has_space() -> None
     world.send = sending  # type: ignore[method-assign]
     world.produce(leader, b"before", acks=Acks.QUORUM)
     world.run(10)  # not longer than the news of its commit takes
-    world.nodes[full].replicas.heartbeats.set_disk(FULL)
+    world.nodes[full].replicas.heartbeats.set_disk_level(FULL)
     world.run(1_000)
     for _ in range(20):
         world.produce(leader, b"x", acks=Acks.QUORUM)
@@ -306,5 +308,5 @@ def test_leader_sends_no_records_to_a_full_follower_until_it_has_space() -> None
     world.run(10_000)
     assert [append for append in sent if append.entries] == []
     assert world.records(full) == [[b"before"]]
-    world.nodes[full].replicas.heartbeats.set_disk(AMPLE)
+    world.nodes[full].replicas.heartbeats.set_disk_level(AMPLE)
     assert world.run(2_000, world.equal)

@@ -48,7 +48,7 @@ def test_election_timeout_stays_at_its_configured_value_without_delays() -> None
         node.hear(SLOW, 3)
         node.hear(QUICK, 5)
         node.beat(0, 2, 30, 1)
-    assert {node.adaptive_timeout.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
+    assert {node.adaptive_timeout.timeout_for_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
 
 
 @pytest.mark.parametrize("outage", [900, 2_000, 10_000])
@@ -60,7 +60,7 @@ def test_occasional_single_stalls_do_not_lengthen_the_adaptive_election_timeout(
         node.beat(outage)
         node.adaptive_timeout.note_heartbeat_acked(SLOW.node, sequence, node.now)
         node.beat(0)
-        assert {node.adaptive_timeout.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
+        assert {node.adaptive_timeout.timeout_for_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
         assert node.heartbeats.lateness == 0
         assert node.adaptive_timeout.paused_ms(Tick(0), node.now) == sequence * outage, (
             "clients' timeouts are still extended"
@@ -70,12 +70,12 @@ def test_occasional_single_stalls_do_not_lengthen_the_adaptive_election_timeout(
 def test_two_event_loop_stalls_lengthen_the_election_timeout_temporarily() -> None:
     node = Node()
     node.beat(2_000, *[0] * 20, 2_000)
-    first = node.adaptive_timeout.with_leader(None)
+    first = node.adaptive_timeout.timeout_for_leader(None)
     assert first > 2_000
     node.beat(*[0] * 50)
-    assert LEAST < node.adaptive_timeout.with_leader(None) < first, "five seconds later it is still careful"
+    assert LEAST < node.adaptive_timeout.timeout_for_leader(None) < first, "five seconds later it is still careful"
     node.beat(*[0] * 1_000)
-    assert node.adaptive_timeout.with_leader(None) == LEAST
+    assert node.adaptive_timeout.timeout_for_leader(None) == LEAST
 
 
 def test_election_timeout_grows_only_for_raft_groups_whose_leader_has_late_heartbeats() -> None:
@@ -83,9 +83,9 @@ def test_election_timeout_grows_only_for_raft_groups_whose_leader_has_late_heart
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 0)
     node.beat(0)
-    assert node.adaptive_timeout.with_leader(SLOW) == 3_000 + LEAST // 2
-    assert node.adaptive_timeout.with_leader(QUICK) == LEAST
-    assert node.adaptive_timeout.with_leader(None) == LEAST, "the quick one and this one are a majority"
+    assert node.adaptive_timeout.timeout_for_leader(SLOW) == 3_000 + LEAST // 2
+    assert node.adaptive_timeout.timeout_for_leader(QUICK) == LEAST
+    assert node.adaptive_timeout.timeout_for_leader(None) == LEAST, "the quick one and this one are a majority"
     assert node.adaptive_timeout.shortest == LEAST
 
 
@@ -93,9 +93,15 @@ def test_adaptive_election_timeout_is_capped() -> None:
     node = Node()
     node.hear(SLOW, 2**31)
     node.beat(*[10**6] * 10)
-    assert node.adaptive_timeout.with_leader(SLOW) == node.adaptive_timeout.with_leader(None) == CEILING * LEAST
+    assert (
+        node.adaptive_timeout.timeout_for_leader(SLOW)
+        == node.adaptive_timeout.timeout_for_leader(None)
+        == CEILING * LEAST
+    )
     node.beat(*[0] * 1_000)
-    assert node.adaptive_timeout.with_leader(None) == LEAST, "a machine that was suspended for long forgets it as soon"
+    assert node.adaptive_timeout.timeout_for_leader(None) == LEAST, (
+        "a machine that was suspended for long forgets it as soon"
+    )
 
 
 def test_election_timeout_returns_to_its_minimum_once_slow_peers_go_silent() -> None:
@@ -103,9 +109,9 @@ def test_election_timeout_returns_to_its_minimum_once_slow_peers_go_silent() -> 
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 9_000)
     node.beat(0)
-    assert node.adaptive_timeout.with_leader(None) == 3_000 + LEAST // 2
+    assert node.adaptive_timeout.timeout_for_leader(None) == 3_000 + LEAST // 2
     node.beat(*[0] * (CEILING * LEAST // INTERVAL + 1))
-    assert node.adaptive_timeout.with_leader(None) == LEAST
+    assert node.adaptive_timeout.timeout_for_leader(None) == LEAST
 
 
 def test_slow_heartbeat_replies_lengthen_the_election_timeout_for_that_peer() -> None:
@@ -116,8 +122,8 @@ def test_slow_heartbeat_replies_lengthen_the_election_timeout_for_that_peer() ->
         node.beat(*[0] * 21)
         node.adaptive_timeout.note_heartbeat_acked(SLOW.node, sequence, node.now)
     node.beat(0)
-    assert node.adaptive_timeout.with_leader(SLOW) > 2_000
-    assert node.adaptive_timeout.with_leader(QUICK) == LEAST
+    assert node.adaptive_timeout.timeout_for_leader(SLOW) > 2_000
+    assert node.adaptive_timeout.timeout_for_leader(QUICK) == LEAST
 
 
 def test_heartbeat_lost_in_a_reconnect_does_not_lengthen_the_election_timeout() -> None:
@@ -127,7 +133,7 @@ def test_heartbeat_lost_in_a_reconnect_does_not_lengthen_the_election_timeout() 
     node.adaptive_timeout.note_connected(SLOW.node)
     node.adaptive_timeout.note_heartbeat_acked(SLOW.node, 2, Tick(node.now + 5_000))
     node.beat(0)
-    assert node.adaptive_timeout.with_leader(SLOW) == LEAST
+    assert node.adaptive_timeout.timeout_for_leader(SLOW) == LEAST
 
 
 def test_heartbeats_to_an_unresponsive_peer_are_throttled() -> None:
@@ -136,7 +142,7 @@ def test_heartbeats_to_an_unresponsive_peer_are_throttled() -> None:
 
     def beat() -> None:
         node.beat(0)
-        if node.adaptive_timeout.may_beat(SLOW.node, node.now):
+        if node.adaptive_timeout.may_send_heartbeat(SLOW.node, node.now):
             sent.append((len(sent) + 1, node.now))
             node.adaptive_timeout.note_heartbeat_sent(SLOW.node, *sent[-1])
 
@@ -161,7 +167,7 @@ def test_process_startup_does_not_count_as_event_loop_lag() -> None:
 def test_loop_lag_estimate_converges_on_a_steady_lag(late: int) -> None:
     lateness = LoopLag(10_000)
     for _ in range(2_000):
-        lateness.note(late)
+        lateness.add_sample(late)
     assert late <= lateness.expected_ms < late * 1.1
 
 
@@ -220,13 +226,15 @@ def test_leader_waits_longer_before_stepping_down_only_if_it_or_most_followers_a
     node.hear(SLOW, 300)
     node.hear(QUICK, 30)
     node.beat(0, 30, 30)
-    assert (timeout.with_leader(me), timeout.timeout_factor(SLOW.node)) == (LEAST, 1)
+    assert (timeout.timeout_for_leader(me), timeout.timeout_factor(SLOW.node)) == (LEAST, 1)
     node.hear(QUICK, 300)
     node.beat(0)
-    assert timeout.with_leader(me) > 2 * LEAST
-    assert timeout.with_leader(SLOW) == timeout.with_leader(None) == LEAST, "other leaders are replaced as soon as ever"
+    assert timeout.timeout_for_leader(me) > 2 * LEAST
+    assert timeout.timeout_for_leader(SLOW) == timeout.timeout_for_leader(None) == LEAST, (
+        "other leaders are replaced as soon as ever"
+    )
     node.hear(QUICK, 0)
     node.beat(0, 2_000, 0)
-    assert timeout.with_leader(me) == timeout.with_leader(None), "a single pause is no starvation"
+    assert timeout.timeout_for_leader(me) == timeout.timeout_for_leader(None), "a single pause is no starvation"
     node.beat(600, 600)
-    assert timeout.with_leader(me) > timeout.with_leader(None)
+    assert timeout.timeout_for_leader(me) > timeout.timeout_for_leader(None)

@@ -230,7 +230,7 @@ def test_slow_disks_do_not_lower_the_concurrent_election_limit_while_elections_f
     limits: set[int] = set()
 
     def done() -> bool:
-        limits.add(world.nodes[NodeId(2)].replicas.elections._places)
+        limits.add(world.nodes[NodeId(2)].replicas.elections._slot_limit)
         return all_have_leaders(world, MANY)
 
     assert world.run(20_000, done)

@@ -11,7 +11,7 @@ import pytest
 from raftmq.common import rpc_methods
 from raftmq.errors import NoLeader
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from raftmq.v1 import broker_pb2
 from tests.protocols.sqs.speaker import Refused
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
@@ -27,7 +27,7 @@ def default_cluster(seed: int):
     return front_end_cluster(plan=Plan(seed, 3, 3, heartbeat_ms=100, election_ms=1_000, front_ends=True))
 
 
-def isolate_leader(cluster: FrontEndCluster, how: Cut) -> int:
+def isolate_leader(cluster: FrontEndCluster, how: CutMode) -> int:
     (leader,) = (
         core.controller.node_id
         for core in cluster.sim.node_cores
@@ -39,7 +39,9 @@ def isolate_leader(cluster: FrontEndCluster, how: Cut) -> int:
     return leader
 
 
-async def pauses(cluster: FrontEndCluster, how: Cut, send_through: Callable[[int], Awaitable[object]]) -> list[float]:
+async def pauses(
+    cluster: FrontEndCluster, how: CutMode, send_through: Callable[[int], Awaitable[object]]
+) -> list[float]:
     """Cut off the leader four times, and return how long a send through another node took each time."""
     loop = asyncio.get_running_loop()
     found = []
@@ -54,7 +56,7 @@ async def pauses(cluster: FrontEndCluster, how: Cut, send_through: Callable[[int
     return found
 
 
-async def pauses_of_kafka(cluster: FrontEndCluster, how: Cut) -> list[float]:
+async def pauses_of_kafka(cluster: FrontEndCluster, how: CutMode) -> list[float]:
     async def send_to_the_majority(node: int) -> None:
         async with cluster.kafka(node) as first, cluster.kafka(node % len(NODES) + 1) as second:
             while await first.produce("orders", b"x") and await second.produce("orders", b"x"):  # noqa: ASYNC110
@@ -65,7 +67,7 @@ async def pauses_of_kafka(cluster: FrontEndCluster, how: Cut) -> list[float]:
     return await pauses(cluster, how, send_to_the_majority)
 
 
-async def pauses_of_python(cluster: FrontEndCluster, how: Cut) -> list[float]:
+async def pauses_of_python(cluster: FrontEndCluster, how: CutMode) -> list[float]:
     async with cluster.grpc() as grpc:
         await grpc.admin.create_topic("orders", partitions=1)
         async with grpc.producer("orders") as producer:
@@ -73,7 +75,7 @@ async def pauses_of_python(cluster: FrontEndCluster, how: Cut) -> list[float]:
             return await pauses(cluster, how, lambda _: producer.send(b"x"))
 
 
-async def pauses_of_amqp(cluster: FrontEndCluster, how: Cut) -> list[float]:
+async def pauses_of_amqp(cluster: FrontEndCluster, how: CutMode) -> list[float]:
     async def publish(node: int) -> None:
         async with cluster.amqp(node) as amqp:
             await amqp.publish("orders", b"x")
@@ -83,7 +85,7 @@ async def pauses_of_amqp(cluster: FrontEndCluster, how: Cut) -> list[float]:
     return await pauses(cluster, how, publish)
 
 
-async def pauses_of_sqs(cluster: FrontEndCluster, how: Cut) -> list[float]:
+async def pauses_of_sqs(cluster: FrontEndCluster, how: CutMode) -> list[float]:
     async def send(node: int) -> object:
         async with cluster.sqs(node) as sqs:
             while True:
@@ -95,7 +97,7 @@ async def pauses_of_sqs(cluster: FrontEndCluster, how: Cut) -> list[float]:
     return await pauses(cluster, how, send)
 
 
-@pytest.mark.parametrize("how", [Cut.DROP, Cut.HOLD])
+@pytest.mark.parametrize("how", [CutMode.DROP, CutMode.HOLD])
 @pytest.mark.parametrize(
     ("measure", "limit_s"),
     [
@@ -115,7 +117,7 @@ async def time_until_rejection(cluster: FrontEndCluster) -> float:
     async with cluster.grpc() as grpc:
         await grpc.admin.create_topic("orders", partitions=1)
         await asyncio.sleep(5)
-        channel = grpc._router.metadata.node(isolate_leader(cluster, Cut.DROP))
+        channel = grpc._router.metadata.node(isolate_leader(cluster, CutMode.DROP))
         await asyncio.sleep(ACCEPTS_S)
         began = loop.time()
         request = broker_pb2.ProduceRequest(topic="orders", records=[{"value": b"x"}])

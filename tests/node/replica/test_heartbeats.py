@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.node.io_interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.io_interfaces import LedGroupList, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats, SenderStatus
 
 G = GroupId(7)
@@ -64,7 +64,7 @@ def test_node_heartbeat_to_an_older_release_lists_all_raft_groups_it_leads_inste
     leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
     leader.beats.note_leading(H, Term(2), {NodeId(2)})
     second = leader.beats.build_heartbeat(follower.info.node)
-    assert second.led == LedSet(second.led_version, {G: Term(4), H: Term(2)})
+    assert second.led == LedGroupList(second.led_version, {G: Term(4), H: Term(2)})
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -114,7 +114,7 @@ def test_leadership_changes_to_send_in_node_heartbeats_do_not_accumulate_for_an_
         leader.beats.note_leading(group, Term(1), {NodeId(2)})
         leader.beats.note_not_leading(group)
     beat, _ = exchange(leader, follower, 20)
-    assert beat.led == LedSet(beat.led_version, {G: Term(4)})
+    assert beat.led == LedGroupList(beat.led_version, {G: Term(4)})
 
 
 def test_node_heartbeat_resets_the_election_timer_only_for_the_raft_groups_and_terms_it_leads() -> None:
@@ -210,8 +210,8 @@ def test_local_wall_clock_is_trusted_unless_most_peers_disagree(mine: int, other
         peer = PeerInfo(NodeId(number), StoreId(1), BootCount(1))
         beats.note_frame(peer, Tick(100))
         beats.on_heartbeat(peer, NodeHeartbeat(1, 0, None, wall_ms=wall_ms))
-    assert beats.plausible_wall(Tick(100), mine) == plausible
-    assert beats.plausible_wall(Tick(170), mine + 70) == plausible + 70, "their clocks go on, heard or not"
+    assert beats.plausible_wall_ms(Tick(100), mine) == plausible
+    assert beats.plausible_wall_ms(Tick(170), mine + 70) == plausible + 70, "their clocks go on, heard or not"
 
 
 def test_heartbeats_carry_advertised_kafka_and_listener_addresses() -> None:

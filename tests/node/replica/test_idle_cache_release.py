@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from raftmq.node.io_interfaces import StorageError
-from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
+from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemoryReleaser
 
 pytestmark = pytest.mark.extended
 
@@ -24,7 +24,7 @@ class FakeCaches:
         self.has_reader = False
         self.failures: list[StorageError] = []
         self.error: StorageError | None = None
-        self.idle = IdleMemory(lambda: self.tables, self.flush, [self], self.failures.append)
+        self.idle = IdleMemoryReleaser(lambda: self.tables, self.flush, [self], self.failures.append)
 
     def flush(self) -> None:
         if self.error is not None:
@@ -61,7 +61,7 @@ async def test_cache_that_is_still_needed_is_released_later_and_does_not_hold_ba
     downloads = FakeCaches()
     held.entries = downloads.entries = 5 * WORTH_BYTES
     downloads.has_reader = True
-    held.idle = IdleMemory(lambda: 0, held.flush, [held, downloads], held.failures.append)
+    held.idle = IdleMemoryReleaser(lambda: 0, held.flush, [held, downloads], held.failures.append)
     assert held.looks(QUIET_LOOKS)[-1]
     await held.idle.release()
     assert (held.entries, downloads.entries) == (KEPT_BYTES, 5 * WORTH_BYTES)
@@ -90,7 +90,7 @@ async def test_flush_failure_during_idle_cache_release_is_reported() -> None:
 
 THREADS = """
 import threading
-from raftmq.node.replica.idle_cache_release import trim_allocator, use_one_arena
+from raftmq.node.replica.idle_cache_release import trim_allocator, use_one_malloc_arena
 from raftmq.node.scheduling.memory_watch import resident_bytes
 
 def work():
@@ -98,7 +98,7 @@ def work():
     blocks = [bytearray(b"x") * 50_000 for _ in range(100)]
     together.wait()
 
-use_one_arena()
+use_one_malloc_arena()
 bytearray(8_000_000)  # a large block that is freed makes glibc keep more from then on, as in a node
 together, before = threading.Barrier(4), resident_bytes()
 threads = [threading.Thread(target=work) for _ in range(4)]

@@ -90,11 +90,11 @@ def test_follower_still_missing_old_entries_leaves_the_in_sync_set_at_the_next_a
 
 def test_in_sync_replica_set_needs_no_periodic_check_once_writes_stop_for_the_maximum_replica_lag() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 5, C: 9}))
-    rests = [in_sync.is_at_rest]
+    rests = [in_sync.is_log_idle]
     in_sync.note_appended(Tick(100), LogIndex(9))
     for at in (100 + LAG - 1, 100 + LAG):
         in_sync.members(Tick(at))
-        rests.append(in_sync.is_at_rest)
+        rests.append(in_sync.is_log_idle)
     assert rests == [True, False, True]
     assert in_sync.members(Tick(100 + LAG)) == [ME, C]
 
@@ -140,8 +140,8 @@ def test_in_sync_set_keeps_a_bounded_append_history_under_load() -> None:
     in_sync = in_sync_set_of(voters)
     for tick in range(LAG):
         in_sync.note_appended(Tick(tick), LogIndex(6 + tick))
-    assert len(in_sync._growth) <= LAG // InSyncSet.GRAIN + 1
-    assert in_sync.floor(Tick(LAG + 500)) >= 6 + 490
+    assert len(in_sync._last_index_history) <= LAG // InSyncSet.GRAIN + 1
+    assert in_sync.required_index(Tick(LAG + 500)) >= 6 + 490
 
 
 def test_voter_low_on_disk_space_leaves_the_in_sync_set() -> None:

@@ -19,7 +19,7 @@ from raftmq.errors import DataLoss, Unavailable
 from raftmq.node.io_interfaces import (
     BatchRow,
     PutEntries,
-    PutNode,
+    PutNodeValue,
     StorageError,
     StorageExhausted,
     StorageStalled,
@@ -56,7 +56,7 @@ class FakeStore:
             raise StorageStalled("not now")
         if self.write_error is not None:
             raise self.write_error
-        self.happened.append("write " + " ".join(op.name for op in ops if isinstance(op, PutNode)))
+        self.happened.append("write " + " ".join(op.name for op in ops if isinstance(op, PutNodeValue)))
 
     def sync(self) -> None:
         self.in_sync.set()
@@ -180,7 +180,7 @@ class DriverHarness:
         """Submit the rounds in order, each in its own iteration of the event loop."""
         for number in numbers:
             mark = PersistMark(GroupId(1), Generation(1), Term(1), LogIndex(number))
-            made = Round(number, [PutNode(str(number), b""), *more], [mark], must_sync=must_sync)
+            made = Round(number, [PutNodeValue(str(number), b""), *more], [mark], must_sync=must_sync)
             made.entry_bytes = sum(entry.size for op in more if isinstance(op, PutEntries) for entry in op.entries)
             self.pump.due.append(made)
             self.pump.went.clear()
@@ -388,7 +388,7 @@ async def test_stopping_the_io_driver_writes_and_fsyncs_queued_batches_without_a
         await bench.put(1)
         await wait_for_event(bench.disk.in_sync)
         await bench.put(2)
-        bench.pump.due.append(Round(3, [PutNode("3", b"")], must_sync=True))
+        bench.pump.due.append(Round(3, [PutNodeValue("3", b"")], must_sync=True))
         stopping = asyncio.create_task(bench.driver.stop())
         await asyncio.sleep(0)
         bench.disk.gate.set()
@@ -400,7 +400,7 @@ async def test_stopping_the_io_driver_writes_and_fsyncs_queued_batches_without_a
 
 async def test_stopping_the_io_driver_writes_and_fsyncs_unflushed_state_machine_state() -> None:
     async with running() as bench:
-        bench.pump.state.append(Round(1, [PutNode("state", b"")], must_sync=True))
+        bench.pump.state.append(Round(1, [PutNodeValue("state", b"")], must_sync=True))
         await bench.driver.stop()
         assert bench.disk.happened == ["write state", "sync"]
 
@@ -524,7 +524,7 @@ async def test_write_synced_by_the_io_driver_is_readable_after_a_simulated_store
     failures: list[BaseException] = []
     driver = Driver(store, failures.append)
     driver.start(cast(ReplicaManager, pump))
-    pump.due.append(Round(1, [PutNode("here", b"value")], must_sync=True))
+    pump.due.append(Round(1, [PutNodeValue("here", b"value")], must_sync=True))
     driver.wake()
     await pump.until("persisted 1")
     await driver.stop()

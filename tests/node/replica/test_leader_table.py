@@ -9,7 +9,7 @@ from raftmq.common.ids import GroupId, NodeId, Term, Tick
 from raftmq.node.io_interfaces import Frame, LeaderNotice
 from raftmq.node.replica.application import Application
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.liveness.leader_tracking import Barriers, LeaderTable, ReplicaEvents
+from raftmq.node.replica.liveness.leader_tracking import LeaderTable, ReadBarriers, ReplicaEvents
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
 from tests.node.transport.nodes import replica
 
@@ -31,7 +31,13 @@ def notice(term: int, leader: int, *in_sync: int) -> LeaderNotice:
 
 def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_announcement() -> None:
     leading = LeaderTable(
-        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
+        NodeId(1),
+        FrozenClock(),
+        NodeHeartbeats(lambda group: None),
+        ReadBarriers(),
+        ReplicaEvents(),
+        NO_APPLICATION,
+        100,
     )
     leading.store_announcement(notice(3, 2, 1, 2))
     leading.store_announcement(notice(2, 3, 1, 3))
@@ -46,7 +52,13 @@ def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_
 def test_leader_table_ignores_a_replayed_announcement_with_a_lower_sequence_number() -> None:
     """Otherwise a follower would consider itself out of sync forever and serve no reads."""
     leading = LeaderTable(
-        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
+        NodeId(1),
+        FrozenClock(),
+        NodeHeartbeats(lambda group: None),
+        ReadBarriers(),
+        ReplicaEvents(),
+        NO_APPLICATION,
+        100,
     )
     first = replace(notice(3, 2, 2, 3), sequence=7)
     second = replace(notice(3, 2, 1, 2, 3), sequence=8)

@@ -14,7 +14,7 @@ from raftmq.node.partition.leader.append import Ack, Acks, PendingAppend
 from raftmq.node.replica.io_rounds import AT_ONCE, LinkFlowControl
 from raftmq.node.replica.write_backlog import BYTES_MAX
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
-from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
+from raftmq.node.transport.send_queue import SendQueue, SendQueueLimits
 from raftmq.v1 import types_pb2
 from tests.support.replica.appends import request
 from tests.support.replica.world import World
@@ -32,7 +32,7 @@ class SlowLink(World):
     """A world in which frames from node 1 to node 3 pass the production send queue and travel at ``BYTES_PER_MS``."""
 
     def __init__(self, tail_bytes: int) -> None:
-        self.queues = {channel: SendQueue(OutboxLimits(max_bytes=1024 * KIB)) for channel in Channel}
+        self.queues = {channel: SendQueue(SendQueueLimits(max_bytes=1024 * KIB)) for channel in Channel}
         self.busy: set[Channel] = set()
         self.overflows = 0
         self.bytes = 0

@@ -4,8 +4,8 @@ import pytest
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.types import Entry, EntryKind, Membership
-from raftmq.core.records.log_entry import CorruptEntry, chain_follows
-from raftmq.node.io_interfaces import Anchor
+from raftmq.core.records.log_entry import CorruptEntry, is_chain_hash_valid
+from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.replica.log import LogEnd, Proposal
 from tests.node.storage.build import sealed
 
@@ -13,7 +13,7 @@ VOTERS = Membership(frozenset({ReplicaId(NodeId(1), StoreId(11))}))
 
 
 def leading() -> LogEnd:
-    end = LogEnd(Anchor(), None)
+    end = LogEnd(LogAnchor(), None)
     end.start_term(Tick(100), 1_000)
     return end
 
@@ -40,7 +40,7 @@ def test_noop_and_membership_entries_keep_log_timestamps_monotonic() -> None:
 
 def test_raft_noop_entry_gets_zero_offset_and_timestamps_if_its_leader_was_deposed_immediately() -> None:
     """A replica that is elected and deposed in one round never starts its clock, but the entry is still in its log."""
-    sealed = LogEnd(Anchor(), None).seal(entry(1, EntryKind.NOOP))
+    sealed = LogEnd(LogAnchor(), None).seal(entry(1, EntryKind.NOOP))
     assert (sealed.base_offset, sealed.log_tick, sealed.wall_ms) == (0, 0, 0)
 
 
@@ -50,12 +50,12 @@ def test_leader_assigns_offsets_to_new_log_entries_and_chains_their_hashes() -> 
     noop = end.seal(entry(1, EntryKind.NOOP))
     data = end.seal(entry(2, EntryKind.DATA, Proposal(1, 3, b"h", b"abc", stamp=stamp)))
     assert (noop.base_offset, data.base_offset, end.offset) == (0, 0, 3)
-    assert chain_follows(noop.chain, data)
+    assert is_chain_hash_valid(noop.chain, data)
     assert end.chain == data.chain
 
 
 def test_replicated_entry_must_continue_the_local_hash_chain() -> None:
-    end = LogEnd(Anchor(), None)
+    end = LogEnd(LogAnchor(), None)
     outsider = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
     with pytest.raises(CorruptEntry, match="does not continue this replica's log"):
         end.seal(entry(1, EntryKind.NOOP, outsider))

@@ -458,12 +458,12 @@ def test_replaying_all_past_raft_frames_changes_nothing(world: World) -> None:
     world.produce(world.elect(), b"b")
     world.run(2_000)
     assert world.equal()
-    chain = world.group(1).end_chain
+    chain = world.group(1).end_chain_hash
     term = world.group(1).node.term
     world.send = send  # type: ignore[method-assign]
     for target, info, frame in recorded:
         world.nodes[target].replicas.on_frame(info, frame)
     world.run(5_000)
     assert world.equal()
-    assert world.group(1).end_chain == chain
+    assert world.group(1).end_chain_hash == chain
     assert world.group(world.elect()).node.term == term, "no election was won by votes of the past"

@@ -11,7 +11,7 @@ from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.errors import PreconditionFailed
 from raftmq.health.assessment import findings
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -45,8 +45,8 @@ class Orders:
 
     def cut(self) -> None:
         for other in (1, 2):
-            self.sim.network.cut(3, other, Cut.DROP)
-            self.sim.network.cut(other, 3, Cut.DROP)
+            self.sim.network.cut(3, other, CutMode.DROP)
+            self.sim.network.cut(other, 3, CutMode.DROP)
 
     def flap(self, times: int) -> list[bool]:
         """Cut node 3 off several times, and return whether a write stalled each time."""

@@ -44,18 +44,18 @@ def test_rescheduled_replica_timer_does_not_fire_at_its_old_deadline() -> None:
     for at in range(10, 20):
         moves(1, at)
     moves(2, 30)
-    assert deadlines.nearest(Tick(1000)) == 19
+    assert deadlines.earliest_deadline(Tick(1000)) == 19
     moves(1, None)
-    assert deadlines.nearest(Tick(1000)) == 30
-    assert deadlines.nearest(Tick(25)) == 25
+    assert deadlines.earliest_deadline(Tick(1000)) == 30
+    assert deadlines.earliest_deadline(Tick(25)) == 25
     deadlines.tick(Tick(29))
     assert not touched
     deadlines.tick(Tick(30))
     assert touched == [2]
-    assert deadlines.nearest(Tick(1000)) == 1000
+    assert deadlines.earliest_deadline(Tick(1000)) == 1000
     moves(2, 40)
     del groups[2]
-    assert deadlines.nearest(Tick(1000)) == 1000
+    assert deadlines.earliest_deadline(Tick(1000)) == 1000
 
 
 def test_raft_timeouts_are_postponed_after_an_event_loop_stall_but_not_twice_in_a_row() -> None:
@@ -68,7 +68,7 @@ def test_raft_timeouts_are_postponed_after_an_event_loop_stall_but_not_twice_in_
     deadlines.tick(Tick(200))
     deadlines.tick(Tick(1500))
     assert not touched
-    assert deadlines.nearest(Tick(1600)) == 1600, "it does not look again and again meanwhile"
+    assert deadlines.earliest_deadline(Tick(1600)) == 1600, "it does not look again and again meanwhile"
     deadlines.tick(Tick(1550))
     assert not touched
     deadlines.tick(Tick(3000))

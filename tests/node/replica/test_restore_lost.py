@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.core.metadata.feature_gates import SEGMENT_FILES
-from raftmq.core.records.log_entry import seal
+from raftmq.core.records.log_entry import build_entry
 from raftmq.node.backup import entry_copies
 from raftmq.v1 import cluster_pb2
 from tests.support.replica.host import GROUP
@@ -74,7 +74,7 @@ def test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges(c
         fields = {name: getattr(entry, name) for name in ("index", "term", "kind", "version", "base_offset", "count")}
         wall_ms = entry.wall_ms + (entry.next_offset > lost[0])  # The two logs part where the loss begins.
         other.append(
-            seal(
+            build_entry(
                 previous_chain=chain, log_tick=entry.log_tick, wall_ms=wall_ms, inline=entry.inline,
                 payload=entry.payload, **fields,
             )

@@ -10,7 +10,7 @@ import pytest
 from raftmq.node.replica import replica_scan
 from raftmq.node.replica import scrubber as module
 from raftmq.node.replica.scrubber import Scrubber
-from raftmq.testing.sim.world.segment_mover import draw_segments
+from raftmq.testing.sim.world.segment_mover import draw_segment_plan
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 
@@ -21,7 +21,7 @@ RECORDS = 30
 
 def filled(nodes):
     cluster = Partition(nodes=nodes)
-    cluster.plan.segments = replace(draw_segments(Random(0)), enabled_after=0)
+    cluster.plan.segments = replace(draw_segment_plan(Random(0)), enabled_after=0)
     with formed(cluster):
         cluster.create_topic("orders", replicas=nodes)
         for number in range(RECORDS):

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId
-from raftmq.core.records.compacted_segment import record_key
+from raftmq.core.records.compacted_segment import record_storage_key
 from raftmq.errors import DataLoss, Overloaded, Unavailable
-from raftmq.node.io_interfaces import PutHeld, SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
+from raftmq.node.io_interfaces import PutCompacted, SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
 from raftmq.node.replica.snapshots import transfer
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
@@ -58,9 +58,9 @@ async def run_snapshot_fetch(
     """Run one snapshot fetch to its end."""
     replicas = world.nodes[NodeId(down)].replicas
     receiver = SnapshotReceiver(replicas, fetch)
-    replicas.installer._fetching.add(GROUP)
+    replicas.installer._groups_being_fetched.add(GROUP)
     receiver.start_fetch(SnapshotFetch(GROUP, NodeId(leader), LogIndex(0)))
-    await until(world, lambda: not replicas.installer._fetching)
+    await until(world, lambda: not replicas.installer._groups_being_fetched)
     return receiver
 
 
@@ -135,7 +135,7 @@ async def test_snapshot_transfer_frees_the_senders_slot_if_the_receivers_disk_ha
             await parts.aclose()
 
     await run_snapshot_fetch(world, down, leader, fetch)
-    assert source._sending.total() == 0
+    assert source._transfers_in_flight.total() == 0
     assert world.group(down).row.installing is not None
 
 
@@ -198,8 +198,8 @@ async def test_rate_limited_snapshot_sender_pauses_at_most_a_second(behind, monk
 async def test_snapshot_parts_of_a_compacted_segment_are_bounded_in_records_and_bytes(size, counts):
     world = World().create_group()
     generation = world.group(1).generation
-    rows = tuple((record_key(offset), bytes(size)) for offset in range(600))
-    world.nodes[NodeId(1)].store.write([PutHeld(generation, rows)])
+    rows = tuple((record_storage_key(offset), bytes(size)) for offset in range(600))
+    world.nodes[NodeId(1)].store.write([PutCompacted(generation, rows)])
     parts = transfer.segment_parts(Disk(world, 1), generation, 2 * 1024 * 1024)
     assert [len(part.records) async for part in parts] == counts
 

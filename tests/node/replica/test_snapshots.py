@@ -16,7 +16,7 @@ from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.node.io_interfaces import (
     Channel,
-    DiskLevel,
+    DiskSpaceLevel,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
@@ -54,18 +54,18 @@ def test_snapshot_transfer_pauses_while_the_receivers_disk_is_full() -> None:
     world, _, down = left_behind()
     world.restart(down)
     heartbeats = world.nodes[NodeId(down)].replicas.heartbeats
-    heartbeats.set_disk(DiskLevel.FULL)
+    heartbeats.set_disk_level(DiskSpaceLevel.FULL)
     world.run(10_000)
     assert not world.fetches
-    heartbeats.set_disk(DiskLevel.AMPLE)
+    heartbeats.set_disk_level(DiskSpaceLevel.AMPLE)
     assert world.run(10_000, lambda: world.parts_taken >= 4)
-    heartbeats.set_disk(DiskLevel.FULL)
+    heartbeats.set_disk_level(DiskSpaceLevel.FULL)
     world.run(100)
     taken = world.parts_taken
     world.run(10_000)
     assert world.parts_taken == taken
     assert not world.equal()
-    heartbeats.set_disk(DiskLevel.AMPLE)
+    heartbeats.set_disk_level(DiskSpaceLevel.AMPLE)
     assert_replicas_converge(world)
     assert world.fetches[-1].from_index > 0, "it goes on where it stopped"
 
@@ -273,7 +273,7 @@ def test_snapshot_receiver_starts_over_after_a_crash(parts: int, keep_unsynced: 
     world, _leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
-    before = world.group(down).end_chain
+    before = world.group(down).end_chain_hash
     assert world.run(10_000, lambda: world.parts_taken >= parts)
     half = world.group(down).row.installing
     assert half is not None
@@ -281,7 +281,7 @@ def test_snapshot_receiver_starts_over_after_a_crash(parts: int, keep_unsynced: 
     world.restart(down)
     world.run(10)
     assert half not in generations(world, down), "nothing is left of it, though the next one may have begun"
-    assert world.group(down).end_chain == before
+    assert world.group(down).end_chain_hash == before
     assert_replicas_converge(world)
 
 
@@ -340,7 +340,7 @@ def test_snapshot_is_dropped_if_the_log_catches_up_first() -> None:
     """The log may have caught up by the time the snapshot is complete, and must not be discarded or rolled back."""
     world, leader, follower, parts = lagging()
     installs = world.nodes[NodeId(follower)].replicas.installer
-    installs._fetching.add(GROUP)
+    installs._groups_being_fetched.add(GROUP)
     before = world.group(follower).generation
     give(world, follower, parts[:-1])
     world.heal()

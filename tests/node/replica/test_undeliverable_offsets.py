@@ -10,7 +10,7 @@ from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_that_fits
+from raftmq.node.partition.leader.backlog_size import Depth, measure_depth, start_offset_within_limit
 from raftmq.node.partition.leader.depth_limits import QueueGroupDepth
 from raftmq.node.replica import undeliverable_offsets
 from raftmq.settings import DepthLimit, Overflow
@@ -37,7 +37,7 @@ def test_drop_oldest_does_not_count_aborted_records_toward_the_limit() -> None:
     log.abort(50)
     log.write(3)
     limit = DepthLimit(max_records=5, overflow=Overflow.DROP_OLDEST)
-    assert start_that_fits(limit, log.extents, Offset(0), log.end, 0, wall_ms=3) == 2
+    assert start_offset_within_limit(limit, log.extents, Offset(0), log.end, 0, wall_ms=3) == 2
 
 
 def test_queue_group_depth_excludes_aborted_records() -> None:

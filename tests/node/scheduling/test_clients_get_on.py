@@ -86,4 +86,6 @@ def test_live_clients_get_on_and_a_dead_one_loses_its_message(seed):
         kept_s = cluster.run(run(cluster, workload), limit_s=200)
         paused_s = sum(length_s for _, length_s in workload.pauses)
         assert kept_s <= CROWDS[workload.protocol].timeout_s + paused_s + REDELIVERY_S
-        assert [(budget.used_bytes, budget.held_bytes()) for budget in budgets] == [(0, {})] * workload.nodes
+        assert [(budget.used_bytes, budget.reserved_bytes_by_client()) for budget in budgets] == [
+            (0, {})
+        ] * workload.nodes

@@ -20,7 +20,7 @@ class Leader:
         self.reserved = []
 
     async def answer(self):
-        self.reserved.append(sum(self.budget.held_bytes().values()))
+        self.reserved.append(sum(self.budget.reserved_bytes_by_client().values()))
         return bytes(MB)
 
 

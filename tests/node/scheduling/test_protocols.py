@@ -168,11 +168,11 @@ def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(clust
             budget.take(16 * MB, Purpose.PUBLISHES)
             amqp.begin_publish("jobs", bytes(1_000_000))
             await asyncio.sleep(3)
-            assert len(budget._waiting) == 1
+            assert len(budget._waiting_reservations) == 1
             (blocked,) = [one for one in (await client.connections.list()).connections if one.protocol == "amqp"]
             await client.connections.close(blocked.id)
             await asyncio.sleep(15)
-            assert not budget._waiting
+            assert not budget._waiting_reservations
 
     cluster.run(publish())
 

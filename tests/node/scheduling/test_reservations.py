@@ -7,7 +7,7 @@ import pytest
 
 from raftmq.node.scheduling import memory_watch
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.memory_watch import MemoryWatch, system_bytes
+from raftmq.node.scheduling.memory_watch import MemoryWatch, system_memory_limit
 from raftmq.node.scheduling.scheduler import Flow, Scheduler
 
 pytestmark = pytest.mark.extended
@@ -87,7 +87,7 @@ async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skippe
         one.release()
     await asyncio.wait(tasks)
     assert served == [0, 2, 3, 4]
-    assert (budget.used_bytes, budget.held_bytes()) == (0, {})
+    assert (budget.used_bytes, budget.reserved_bytes_by_client()) == (0, {})
 
 
 async def test_task_must_not_wait_for_memory_of_a_purpose_that_it_holds() -> None:
@@ -106,7 +106,7 @@ def test_users_share_the_ceiling_of_a_purpose() -> None:
 
 
 async def test_capacity_is_updated_while_the_node_runs(monkeypatch) -> None:
-    monkeypatch.setattr(memory_watch, "next_turn", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(memory_watch, "sleep_until_aligned", lambda _: asyncio.sleep(0))
     updates = []
     watch = MemoryWatch(unlimited(), lambda: MB, lambda: None, update_capacity=lambda: updates.append(None))
     watch.start()
@@ -142,11 +142,11 @@ def test_caches_shrink_only_while_memory_is_low() -> None:
     ],
 )
 def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path: Path, cgroup: str, files: dict[str, str]) -> None:
-    machine = system_bytes(tmp_path)
+    machine = system_memory_limit(tmp_path)
     for name, text in {"proc/self/cgroup": cgroup, **{f"sys/fs/cgroup/{n}": text for n, text in files.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert system_bytes(tmp_path) == 256 * MB < machine
+    assert system_memory_limit(tmp_path) == 256 * MB < machine
 
 
 def test_user_holding_no_memory_can_still_reserve_a_little_when_others_exhausted_the_budget() -> None:

@@ -29,7 +29,7 @@ from raftmq.node.scheduling.scheduler import (
     current_flow,
     pause,
 )
-from raftmq.node.scheduling.work_clock import count_collection, work_time
+from raftmq.node.scheduling.work_clock import thread_cpu_time_without_gc, track_gc_time
 
 pytestmark = pytest.mark.extended
 
@@ -192,11 +192,11 @@ def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time
 def test_work_clock_does_not_count_garbage_collections():
     objects = [[] for _ in range(300_000)]
     cpu_s = time.thread_time()
-    worked_s = work_time()
-    gc.callbacks.append(count_collection)
+    worked_s = thread_cpu_time_without_gc()
+    gc.callbacks.append(track_gc_time)
     gc.collect()
-    gc.callbacks.remove(count_collection)
-    assert work_time() - worked_s < (time.thread_time() - cpu_s) / 2
+    gc.callbacks.remove(track_gc_time)
+    assert thread_cpu_time_without_gc() - worked_s < (time.thread_time() - cpu_s) / 2
     del objects
 
 
@@ -255,8 +255,8 @@ async def test_timeout_is_extended_by_pauses_and_by_the_waits_of_its_own_user_on
     for _ in range(1_000):
         node.keep_busy(flow, "ann")
     await node.run_for(2)
-    assert node.scheduler.extension_s(5, "bob") == 2
-    assert node.scheduler.extension_s(5, "ann") == pytest.approx(2 + 1_000 * STEP_S, abs=0.05)
+    assert node.scheduler.timeout_extension_s(5, "bob") == 2
+    assert node.scheduler.timeout_extension_s(5, "ann") == pytest.approx(2 + 1_000 * STEP_S, abs=0.05)
     now_s = asyncio.get_running_loop().time()
     assert node.flow("bob").time_left_s(3, now_s - 3) > 0
     assert node.flow("bob").time_left_s(3, now_s - 5) == 0
@@ -376,7 +376,7 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
     results = await asyncio.gather(*flooding, return_exceptions=True)
     assert results[:150] == [None] * 150
     assert all(isinstance(result, Overloaded) and result.retry_after_ms >= 1_000 for result in results[250:])
-    used_s = node.scheduler.history.used_s(node.now_s)
+    used_s = node.scheduler.history.cpu_s_by_client(node.now_s)
     assert max(used_s, key=used_s.get) == Client("flood", "grpc 10.0.0.1:5")
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import EntryKind, HardState, Membership
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 from raftmq.node.io_interfaces import (
     DropReplica,
+    PutCompacted,
     PutEntries,
-    PutHeld,
     PutReplica,
     PutState,
     ReplicaRow,
@@ -40,7 +40,7 @@ MEMBERS = Membership(frozenset(replica_id(node) for node in (1, 2, 3)))
 
 def sealed(before: LogEntry | None = None, **fields: Any) -> LogEntry:
     """Build the entry after `before`, or a log's first entry. It has one empty record, unless `fields` override the
-    arguments of ``seal``."""
+    arguments of ``build_entry``."""
     follows = {
         "previous_chain": CHAIN_START if before is None else before.chain,
         "index": 1 if before is None else before.index + 1,
@@ -48,7 +48,9 @@ def sealed(before: LogEntry | None = None, **fields: Any) -> LogEntry:
         "log_tick": 0 if before is None else before.log_tick,
         "wall_ms": 0 if before is None else before.wall_ms,
     }
-    return seal(**{"term": 1, "kind": EntryKind.DATA, "version": 1, "count": 1, "inline": b"", **follows, **fields})
+    return build_entry(
+        **{"term": 1, "kind": EntryKind.DATA, "version": 1, "count": 1, "inline": b"", **follows, **fields}
+    )
 
 
 class LogBuilder:
@@ -138,8 +140,8 @@ def put_state(key: bytes, value: bytes | None, kind: StateKind = StateKind.PRODU
     return PutState(GENERATION, kind, key, value)
 
 
-def held(*rows: tuple[bytes, bytes | None], generation: int = GENERATION) -> PutHeld:
-    return PutHeld(Generation(generation), rows)
+def held(*rows: tuple[bytes, bytes | None], generation: int = GENERATION) -> PutCompacted:
+    return PutCompacted(Generation(generation), rows)
 
 
 def drop(group: int = GROUP, generation: int = GENERATION) -> DropReplica:

@@ -11,7 +11,7 @@ import pytest
 from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.io_interfaces import PutNode, PutReplica, StateKind, StorageError, Store, TruncateFrom
+from raftmq.node.io_interfaces import PutNodeValue, PutReplica, StateKind, StorageError, Store, TruncateFrom
 from tests.node.storage.build import (
     EVERYTHING,
     GENERATION,
@@ -393,18 +393,18 @@ class StoreConformance:
     # -- node rows -------------------------------------------------------------------------------------------------
 
     def test_node_rows_can_be_overwritten_but_the_identity_row_is_reserved(self, store: Store) -> None:
-        store.write([PutNode("cluster", b"one"), PutNode("formation", b"")])
-        store.write([PutNode("cluster", b"two")])
+        store.write([PutNodeValue("cluster", b"one"), PutNodeValue("formation", b"")])
+        store.write([PutNodeValue("cluster", b"two")])
         assert store.node_value("cluster") == b"two"
         assert store.node_value("formation") == b""
         with pytest.raises(AssertionError):
-            store.write([PutNode("\0identity", b"forged")])
+            store.write([PutNodeValue("\0identity", b"forged")])
 
     # -- the life of a process -------------------------------------------------------------------------------------
 
     def test_synced_data_survives_a_restart_and_a_kill(self, harness: Harness) -> None:
         log = mixed_log(9)
-        harness.store.write([put_row(), put(log.entries), put_state(b"k", b"v"), PutNode("cluster", b"x")])
+        harness.store.write([put_row(), put(log.entries), put_state(b"k", b"v"), PutNodeValue("cluster", b"x")])
         harness.store.sync()
         for start in (harness.restart, harness.kill):
             store = start()
@@ -522,7 +522,7 @@ class StoreConformance:
         harness.store.write([put_row(term=3), put_row(group=8, generation=9, term=5)])
         harness.store.sync()
         store = harness.restart()
-        store.mark_all_suspect(Term(40), BootCount(70), [PutNode("why", b"an older copy")])
+        store.mark_all_suspect(Term(40), BootCount(70), [PutNodeValue("why", b"an older copy")])
         store = harness.kill()
         assert [(found.suspect, found.hard_state) for found in store.replicas()] == [(True, HardState(Term(41)))] * 2
         assert store.identity.boot_count == 71

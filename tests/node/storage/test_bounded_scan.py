@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from raftmq.core.records.compacted_segment import KEY, RECORD, record_key
+from raftmq.core.records.compacted_segment import KEY, RECORD, record_storage_key
 from raftmq.node.storage import bounded_scan
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Cursor
@@ -29,7 +29,7 @@ def test_scan_finds_every_live_row_between_runs_of_deleted_rows(
     for _ in range(12):
         offset += rng.choice((0, 1, 100, 2**40))
         for keys, count in ((deleted, rng.choice((1, 7, 300))), (live, rng.choice((0, 1, 20)))):
-            keys += [record_key(at) for at in range(offset, offset + count)]
+            keys += [record_storage_key(at) for at in range(offset, offset + count)]
             offset += count
     for keys in (live, deleted):  # These keys differ only after the prefix on which windows are measured.
         keys += [KEY + bytes(8) + rng.randbytes(8) for _ in range(50)]
@@ -45,8 +45,8 @@ def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
     store: RocksStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     count = 5 * bounded_scan.SKIPS_MAX
-    store.write([held(*((record_key(at), b"old") for at in range(count)))])
-    store.write([held(*((record_key(at), None) for at in range(count)), (record_key(count), b"new"))])
+    store.write([held(*((record_storage_key(at), b"old") for at in range(count)))])
+    store.write([held(*((record_storage_key(at), None) for at in range(count)), (record_storage_key(count), b"new"))])
     step = Cursor.next
     steps = []
 
@@ -55,5 +55,5 @@ def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
         return step(cursor)
 
     monkeypatch.setattr(Cursor, "next", counted)
-    assert next(store.scan_compacted(GENERATION, RECORD, KEY)) == (record_key(count), b"new")
+    assert next(store.scan_compacted(GENERATION, RECORD, KEY)) == (record_storage_key(count), b"new")
     assert 5 <= len(steps) <= 40

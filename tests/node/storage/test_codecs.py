@@ -11,16 +11,16 @@ from hypothesis import strategies as st
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.internal.v1 import storage_pb2
-from raftmq.node.io_interfaces import Anchor, LostTail, ReplicaRow, StateKind, StorageError
+from raftmq.node.io_interfaces import LogAnchor, LostWritesRecord, ReplicaRow, StateKind, StorageError
 from raftmq.node.storage import keys
 from raftmq.node.storage.integrity_checks import decode_entry
 from raftmq.node.storage.row_codec import (
     DiskIdentity,
     decode_identity,
-    decode_offset,
+    decode_offset_row,
     decode_replica,
     encode_identity,
-    encode_offset,
+    encode_offset_row,
     encode_replica,
 )
 from tests.node.storage.build import GENERATION, LogBuilder, row
@@ -49,7 +49,7 @@ ROWS = st.builds(
     memberships=st.lists(st.tuples(U63.map(LogIndex), memberships()), max_size=3).map(tuple),
     commit_index=U63.map(LogIndex),
     raft_start=U63.map(LogIndex),
-    anchor=st.builds(Anchor, U63.map(Term), st.binary(min_size=8, max_size=8), U63.map(Offset), U63, U63),
+    anchor=st.builds(LogAnchor, U63.map(Term), st.binary(min_size=8, max_size=8), U63.map(Offset), U63, U63),
     log_start_offset=U63.map(Offset),
     suspect=st.booleans(),
 )
@@ -62,8 +62,8 @@ ROWS = st.builds(
 def test_storage_keys_sort_by_replica_storage_id_and_then_by_number(
     a: Generation, x: int, b: Generation, y: int
 ) -> None:
-    assert (keys.pair_key(a, x) < keys.pair_key(b, y)) == ((a, x) < (b, y))
-    assert keys.decode_key_number(keys.pair_key(a, x), a) == x
+    assert (keys.generation_number_key(a, x) < keys.generation_number_key(b, y)) == ((a, x) < (b, y))
+    assert keys.decode_key_number(keys.generation_number_key(a, x), a) == x
 
 
 @given(GENERATIONS, GENERATIONS, st.integers(0, 2**64 - 1))
@@ -71,7 +71,7 @@ def test_key_range_of_a_replica_storage_id_contains_only_the_keys_with_that_id(
     generation: Generation, other: Generation, number: int
 ) -> None:
     begin, end = keys.generation_range(generation)
-    assert (begin <= keys.pair_key(other, number) < end) == (other == generation)
+    assert (begin <= keys.generation_number_key(other, number) < end) == (other == generation)
 
 
 @given(GENERATIONS, st.sampled_from(StateKind), st.sampled_from(StateKind), st.binary(max_size=20))
@@ -88,7 +88,7 @@ def test_key_range_of_one_kind_of_state_machine_row_contains_only_rows_of_that_k
 
 @given(U63)
 def test_raft_group_id_storage_keys_and_stored_integers_decode_to_what_was_encoded(number: int) -> None:
-    assert keys.key_group(keys.group_key(GroupId(number))) == number
+    assert keys.decode_key_group(keys.replica_metadata_key(GroupId(number))) == number
     assert keys.decode_number(keys.encode_number(number)) == number
 
 
@@ -102,7 +102,7 @@ def test_storage_key_of_the_wrong_length_is_rejected(key: bytes) -> None:
 
 def test_decoding_a_key_with_another_replicas_storage_id_raises_storage_error() -> None:
     with pytest.raises(StorageError, match="a scan of generation 3 returned a key of generation 4"):
-        keys.decode_key_number(keys.pair_key(Generation(4), 1), Generation(3))
+        keys.decode_key_number(keys.generation_number_key(Generation(4), 1), Generation(3))
     with pytest.raises(StorageError, match=r"a scan of generation 3, kind .* returned the out-of-range key"):
         keys.state_suffix(keys.state_key(Generation(4), StateKind.APPLIED, b""), Generation(3), StateKind.APPLIED)
 
@@ -118,7 +118,7 @@ def test_node_setting_named_identity_gets_a_different_storage_key_than_the_disk_
 
 
 def test_largest_replica_storage_id_has_a_valid_key_range_and_a_larger_one_is_rejected() -> None:
-    assert keys.generation_range(Generation(keys.GENERATION_MAX))[1] > keys.pair_key(
+    assert keys.generation_range(Generation(keys.GENERATION_MAX))[1] > keys.generation_number_key(
         Generation(keys.GENERATION_MAX), 2**64 - 1
     )
     with pytest.raises(AssertionError):
@@ -163,7 +163,7 @@ def test_replica_row_with_a_member_as_both_voter_and_learner_is_rejected() -> No
 @given(st.integers(1, 2**32 - 1), st.binary(max_size=50), U63, U63)
 def test_offset_index_row_round_trips_through_its_encoding(count: int, payload: bytes, term: int, wall_ms: int) -> None:
     entry = LogBuilder(first=12, offset=34).data(count, payload=payload, term=term, wall_ms=wall_ms)
-    found = decode_offset(encode_offset(entry))
+    found = decode_offset_row(encode_offset_row(entry))
     assert (found.index, found.count, found.term, found.wall_ms) == (12, count, term, wall_ms)
     assert (found.payload_length, found.payload_crc) == (len(payload), entry.payload_crc)
     assert found.header == entry.inline
@@ -174,7 +174,7 @@ IDENTITIES = st.builds(
     st.integers(1, 2**31 - 1).map(NodeId),
     st.integers(1, 2**63 - 1).map(StoreId),
     U63.map(BootCount),
-    st.none() | st.builds(LostTail, U63.map(GroupId), U63.map(Term)),
+    st.none() | st.builds(LostWritesRecord, U63.map(GroupId), U63.map(Term)),
 )
 
 
@@ -185,7 +185,7 @@ def test_disk_identity_round_trips_through_its_encoding(identity: DiskIdentity) 
 
 @given(st.binary(max_size=200))
 def test_row_decoders_raise_only_storage_error_on_random_bytes(value: bytes) -> None:
-    for decoder in (decode_offset, decode_identity):
+    for decoder in (decode_offset_row, decode_identity):
         with pytest.raises(StorageError):
             decoder(value)
     with pytest.raises(StorageError):
@@ -215,7 +215,7 @@ def test_corrupt_replica_row_raises_storage_error_or_decodes_to_a_valid_row(
 def test_a_flipped_bit_in_a_checksummed_row_is_noticed(data: st.DataObject) -> None:
     entry = LogBuilder().data()
     identity = DiskIdentity(NodeId(1), StoreId(2), BootCount(3))
-    for value, decoder in ((encode_offset(entry), decode_offset), (encode_identity(identity), decode_identity)):
+    for value, decoder in ((encode_offset_row(entry), decode_offset_row), (encode_identity(identity), decode_identity)):
         damaged = bytearray(value)
         bit = data.draw(st.integers(0, len(damaged) * 8 - 1))
         damaged[bit // 8] ^= 1 << bit % 8

@@ -15,11 +15,11 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import NodeId, StoreId
 from raftmq.node.io_interfaces import PutReplica, StorageRefused
 from raftmq.node.storage import data_directory, startup_verification
-from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key
+from raftmq.node.storage.keys import IDENTITY_KEY, Family, replica_metadata_key
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Database
-from raftmq.node.storage.sync_checkpoint import read_marker
+from raftmq.node.storage.sync_checkpoint import read_sync_checkpoint
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
 from tests.support.storage.rocks_store import abandon
@@ -112,7 +112,7 @@ OTHER_USER = 12_345
 def owners(monkeypatch: pytest.MonkeyPatch) -> dict[Path, int]:
     """Fake the owners of paths, because only root could really change them."""
     given: dict[Path, int] = {}
-    monkeypatch.setattr(data_directory, "_owner", lambda path: given.get(path, os.lstat(path).st_uid))
+    monkeypatch.setattr(data_directory, "_owner_uid", lambda path: given.get(path, os.lstat(path).st_uid))
     return given
 
 
@@ -238,7 +238,7 @@ def test_corrupt_replica_metadata_prevents_startup(path: Path) -> None:
     store.close()
     database = Database(path / "db", Tuning(), create=False)
     batch = database.batch()
-    batch.put(Family.RAFT, group_key(row().group), b"\xff nothing of ours")
+    batch.put(Family.RAFT, replica_metadata_key(row().group), b"\xff nothing of ours")
     database.write(batch)
     database.close()
     for _ in range(2):
@@ -292,7 +292,7 @@ def test_interrupted_first_open_resumes_with_the_same_store_id(
         patch.setattr(startup_verification, step, crash)
         with pytest.raises(Crash):
             RocksStore(path, node=NODE)
-    promised, _ = read_marker(path / "marker")
+    promised, _ = read_sync_checkpoint(path / "marker")
     store = RocksStore(path, node=NODE)
     assert store.identity.store_id == promised
     assert not store.identity.suspect

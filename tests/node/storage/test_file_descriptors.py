@@ -17,8 +17,8 @@ from raftmq.node.storage.file_descriptors import (
     ITSELF,
     client_limit,
     peer_limit,
+    rocksdb_file_limit,
     segment_limit,
-    store_limit,
 )
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.rocksdb_options import Tuning
@@ -35,7 +35,7 @@ FILES = 150
 def test_file_descriptor_budgets_fit_within_the_limit(limit: int, peers: int) -> None:
     clients = client_limit(limit, peers)
     assert clients >= CLIENTS_MIN
-    assert clients + store_limit(limit) + segment_limit(limit) + BESIDE + ITSELF + peer_limit(peers) <= limit
+    assert clients + rocksdb_file_limit(limit) + segment_limit(limit) + BESIDE + ITSELF + peer_limit(peers) <= limit
     assert clients > limit // 2 or limit < 1_024
 
 
@@ -63,5 +63,5 @@ def test_open_file_count_does_not_grow_with_the_data(tmp_path: Path, monkeypatch
         store._database.flush(Family.PAYLOAD)
     assert len(list(tmp_path.rglob("*.blob"))) == FILES
     assert len(store.read_entries(GENERATION, LogIndex(1), LogIndex(FILES), EVERYTHING)) == FILES
-    assert len(os.listdir("/proc/self/fd")) - before <= store_limit(200) + BESIDE
+    assert len(os.listdir("/proc/self/fd")) - before <= rocksdb_file_limit(200) + BESIDE
     store.close()

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
-from raftmq.node.io_interfaces import LostTail, PutReplica, ReplicaRow, StorageRefused
-from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, detect_loss, mark_suspect, next_boot
+from raftmq.node.io_interfaces import LostWritesRecord, PutReplica, ReplicaRow, StorageRefused
+from raftmq.node.storage.lost_write_detection import UNKNOWN_GROUP, detect_loss, mark_suspect, next_boot_count
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
-from raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord, read_marker
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointFile, SyncCheckpointRecord, read_sync_checkpoint
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
 from tests.support.storage.rocks_store import abandon
@@ -77,26 +77,26 @@ def assert_suspect(rows: list[ReplicaRow], term: int) -> None:
 def test_lost_writes_are_detected_if_the_database_is_older_than_its_sync_checkpoint_file(
     boot: int, sequence: int, lost: bool
 ) -> None:
-    mark = MarkerRecord(BootCount(3), 100, Term(1), 0)
+    mark = SyncCheckpointRecord(BootCount(3), 100, Term(1), 0)
     assert (detect_loss(mark, BootCount(boot), sequence) is not None) is lost
 
 
 def test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorded_term() -> None:
     rows = [row(group=2, generation=1, term=4)]
-    mark = MarkerRecord(BootCount(1), 9, Term(7), 12)
-    before = LostTail(GroupId(30), Term(20))
-    assert mark_suspect(rows, None, None).lost == LostTail(UNKNOWN_GROUP, Term(5))
-    assert mark_suspect(rows, mark, None).lost == LostTail(GroupId(11), Term(8))
-    assert mark_suspect(rows, mark, before).lost == LostTail(GroupId(30), Term(21))
-    assert mark_suspect([], mark, None).lost == LostTail(GroupId(11), Term(8))
+    mark = SyncCheckpointRecord(BootCount(1), 9, Term(7), 12)
+    before = LostWritesRecord(GroupId(30), Term(20))
+    assert mark_suspect(rows, None, None).lost == LostWritesRecord(UNKNOWN_GROUP, Term(5))
+    assert mark_suspect(rows, mark, None).lost == LostWritesRecord(GroupId(11), Term(8))
+    assert mark_suspect(rows, mark, before).lost == LostWritesRecord(GroupId(30), Term(21))
+    assert mark_suspect([], mark, None).lost == LostWritesRecord(GroupId(11), Term(8))
     assert_suspect(list(mark_suspect(rows, mark, before).rows), 21)
 
 
 def test_node_boot_count_is_one_above_the_higher_of_those_in_the_database_and_the_sync_checkpoint() -> None:
-    mark = MarkerRecord(BootCount(7), 9, Term(1), 0)
-    assert next_boot(None, BootCount(3)) == 4
-    assert next_boot(mark, BootCount(3)) == 8
-    assert next_boot(mark, BootCount(9)) == 10
+    mark = SyncCheckpointRecord(BootCount(7), 9, Term(1), 0)
+    assert next_boot_count(None, BootCount(3)) == 4
+    assert next_boot_count(mark, BootCount(3)) == 8
+    assert next_boot_count(mark, BootCount(9)) == 10
 
 
 # -- on a real disk --------------------------------------------------------------------------------------------------
@@ -180,8 +180,8 @@ def test_missing_or_corrupt_sync_checkpoint_file_flags_all_replicas_for_possible
 
 def test_sync_checkpoint_file_of_another_disk_flags_all_replicas_for_possible_data_loss(path: Path) -> None:
     write_and_kill(path)
-    _, mark = read_marker(path / "marker")
-    Marker(path / "marker", StoreId(12345), mark).close()
+    _, mark = read_sync_checkpoint(path / "marker")
+    SyncCheckpointFile(path / "marker", StoreId(12345), mark).close()
     store = RocksStore(path, node=NODE)
     assert store.suspect_reason == "the sync checkpoint belongs to another disk"
     assert_suspect(store.replicas(), TERM + 1)
@@ -258,7 +258,7 @@ def test_replicas_stay_flagged_for_data_loss_if_startup_crashes_before_the_sync_
     write_and_kill(path)
     damage(path)
 
-    crash_open_at("raftmq.node.storage.startup_verification.Marker", path, monkeypatch)
+    crash_open_at("raftmq.node.storage.startup_verification.SyncCheckpointFile", path, monkeypatch)
     store = RocksStore(path, node=NODE)
     rows = store.replicas()
     assert rows or damage is delete_the_log
@@ -287,11 +287,11 @@ def test_sync_checkpoint_file_never_counts_writes_that_are_not_yet_in_the_write_
     log = LogBuilder()
     for _ in range(20):
         store.write([put([log.data()])])
-        _, mark = read_marker(path / "marker")
+        _, mark = read_sync_checkpoint(path / "marker")
         assert mark.sequence < store._database.sequence
         store.sync()
     store.close()
-    _, mark = read_marker(path / "marker")
+    _, mark = read_sync_checkpoint(path / "marker")
     assert mark.sequence > 0
 
 
@@ -299,12 +299,12 @@ def test_new_raft_term_or_group_is_recorded_in_the_sync_checkpoint_file_before_t
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = RocksStore(path, node=NODE)
-    seen: list[MarkerRecord] = []
+    seen: list[SyncCheckpointRecord] = []
     sync = store._database.sync
 
     def spy() -> None:
-        seen.append(read_marker(path / "marker")[1])
-        assert not store._marker._pending
+        seen.append(read_sync_checkpoint(path / "marker")[1])
+        assert not store._sync_checkpoint._has_unsynced_record
         sync()
 
     monkeypatch.setattr(store._database, "sync", spy)

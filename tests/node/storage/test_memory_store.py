@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, StoreId, Term
-from raftmq.node.io_interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
+from raftmq.node.io_interfaces import PutNodeValue, StorageError, StorageRefused, StorageStalled, Store
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, mixed_log, put, put_row
 from tests.node.storage.conformance import Harness, StoreConformance, read_all
@@ -235,7 +235,7 @@ def test_simulated_disk_detects_lost_writes_only_if_its_durable_sync_checkpoint_
     for lost_behind in (0, 1):
         store = MemoryStore(node=NODE, store_id=StoreId(7))
         for number in range(5):
-            store.write([PutNode(f"row {number}", b"x")])
+            store.write([PutNodeValue(f"row {number}", b"x")])
             store.sync()
         assert store.batches_after_checkpoint == 1, "the last sync's marker becomes durable with the next"
         assert store.max_losable_batches >= 5

@@ -89,12 +89,12 @@ def test_a_large_compacted_segment_is_rewritten_in_small_steps(tmp_path: Path) -
         for key in keys:
             write_past_stalls(store, [held((key, rng.randbytes(10_000)))])
         store.reclaim(EVERYTHING)
-        assert store.pending_bytes > tuning.wal_total + 12_000_000, "the reserve, and a second copy"
+        assert store.required_headroom_bytes > tuning.wal_total + 12_000_000, "the reserve, and a second copy"
     with closing(RocksStore(tmp_path, node=NODE, tuning=tuning)) as store:  # RocksDB begins a new info log.
         store.write([held(*((key, None) for key in keys[::2]))])
         store.reclaim(EVERYTHING)
     written = re.findall(r'"total_output_size": (\d+)', (tmp_path / "db" / "LOG").read_text())
-    assert max(map(int, written)) < tuning.compaction_bytes
+    assert max(map(int, written)) < tuning.max_compaction_bytes
     assert sum(path.stat().st_size for path in tmp_path.rglob("*.sst")) < 6_500_000
 
 

@@ -15,7 +15,7 @@ from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageSta
 from raftmq.node.storage import resource_exhaustion
 from raftmq.node.storage.rocksdb_options import MIB, Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
-from raftmq.node.storage.sync_checkpoint import Marker, read_marker
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointFile, read_sync_checkpoint
 from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all
 
@@ -114,11 +114,11 @@ def test_enospc_during_a_sync_stops_the_store_and_a_reopen_recovers(
     store.write([put(log.entries[:2])])
     store.sync()
 
-    def full(marker: Marker, mark: object) -> None:
+    def full(marker: SyncCheckpointFile, mark: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        patch.setattr(Marker, "note", full)
+        patch.setattr(SyncCheckpointFile, "write_record", full)
         store.write([put(log.entries[2:])])
         with pytest.raises(StorageExhausted):
             store.sync()
@@ -141,7 +141,7 @@ def test_running_out_of_file_descriptors_is_not_mistaken_for_a_missing_sync_chec
     resource.setrlimit(resource.RLIMIT_NOFILE, (lowest, hard))
     try:
         with pytest.raises(OSError, match="Too many open files"):
-            read_marker(path / "marker")
+            read_sync_checkpoint(path / "marker")
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -150,6 +150,6 @@ def test_rocksdb_memtables_and_wal_are_scaled_down_for_a_small_disk() -> None:
     small = Tuning.for_capacity(400 * MIB)
     most = 2 * small.data_memtables * small.data_memtable + small.wal_total
     assert most < 100 * MIB
-    assert small.compaction_bytes < 10 * MIB
+    assert small.max_compaction_bytes < 10 * MIB
     assert Tuning.for_capacity(4096 * MIB) == Tuning(table_file=8 * MIB)
     assert Tuning.for_capacity(32_768 * MIB) == Tuning.for_capacity(1 << 50) == Tuning()

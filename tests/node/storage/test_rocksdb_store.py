@@ -14,7 +14,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.node.io_interfaces import StateKind, StorageError, StorageRefused, StorageStalled, Store, WriteOp
-from raftmq.node.storage.keys import Family, group_key, pair_key
+from raftmq.node.storage.keys import Family, generation_number_key, replica_metadata_key
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Database
@@ -132,7 +132,7 @@ def test_failed_write_of_the_sync_checkpoint_file_stops_the_store(path: Path) ->
     store = RocksStore(path, node=NODE)
     store.write([put_row(term=1)])
     store.sync()
-    os.close(store._marker._descriptor)
+    os.close(store._sync_checkpoint._descriptor)
     with pytest.raises(StorageError, match=r"the sync checkpoint .* cannot be synced"):
         store.settle()
     assert_dead(store)
@@ -200,7 +200,7 @@ def forge(store: RocksStore, family: Family, key: bytes, value: bytes) -> None:
 def test_payload_of_another_batch_fails_its_checksum(store: RocksStore) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
-    forge(store, Family.PAYLOAD, pair_key(GENERATION, 3), log.entries[1].payload)
+    forge(store, Family.PAYLOAD, generation_number_key(GENERATION, 3), log.entries[1].payload)
     with pytest.raises(StorageError, match="payload of the batch at offset 3 fails its checksum"):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
     assert len(store.read_batches(GENERATION, Offset(0), Offset(3), EVERYTHING)) == 1
@@ -212,7 +212,7 @@ def test_missing_payload_fails_both_batch_and_entry_reads(store: RocksStore) -> 
     log = mixed_log(4)
     store.write([put(log.entries)])
     batch = store._database.batch()
-    batch.delete(Family.PAYLOAD, pair_key(GENERATION, 3))
+    batch.delete(Family.PAYLOAD, generation_number_key(GENERATION, 3))
     store._database.write(batch)
     with pytest.raises(StorageError, match=r"the batch payload with key .* is missing"):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
@@ -224,7 +224,7 @@ def test_log_entry_stored_under_the_wrong_index_is_rejected(store: RocksStore) -
     log = mixed_log(4)
     log.noop()
     store.write([put(log.entries[:4])])
-    forge(store, Family.LOG, pair_key(GENERATION, 9), log.entries[4].row)
+    forge(store, Family.LOG, generation_number_key(GENERATION, 9), log.entries[4].row)
     with pytest.raises(StorageError, match="log entry 9 holds entry 5 instead"):
         list(store.scan_headers(GENERATION, LogIndex(1)))
 
@@ -232,7 +232,7 @@ def test_log_entry_stored_under_the_wrong_index_is_rejected(store: RocksStore) -
 def test_gap_in_the_offset_index_raises_storage_error(store: RocksStore) -> None:
     store.write([put(mixed_log(4).entries)])
     batch = store._database.batch()
-    batch.delete(Family.OFFSETS, pair_key(GENERATION, 3))
+    batch.delete(Family.OFFSETS, generation_number_key(GENERATION, 3))
     store._database.write(batch)
     for offset in (0, 3, 5):
         with pytest.raises(StorageError, match="no batch holds offset"):
@@ -241,7 +241,7 @@ def test_gap_in_the_offset_index_raises_storage_error(store: RocksStore) -> None
 
 def test_a_replica_row_under_the_key_of_another_group_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
-    forge(store, Family.RAFT, group_key(GroupId(6)), encode_replica(row(5)))
+    forge(store, Family.RAFT, replica_metadata_key(GroupId(6)), encode_replica(row(5)))
     with pytest.raises(StorageError, match="stored for Raft group 6 belongs to Raft group 5"):
         store.replicas()
     store.close()

@@ -230,7 +230,7 @@ def test_rocksdb_iterators_over_several_column_families_are_consistent(database:
     seen: set[tuple[bytes, bytes] | None] = set()
     try:
         while len(seen) < 20:
-            with database.scans(((Family.LOG, *limits), (Family.PAYLOAD, *limits))) as (rows, payloads):
+            with database.scan_ranges(((Family.LOG, *limits), (Family.PAYLOAD, *limits))) as (rows, payloads):
                 row, payload = rows.next(), payloads.next()
             assert row == payload
             seen.add(row)

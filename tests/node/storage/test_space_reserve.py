@@ -76,7 +76,7 @@ def test_write_on_a_full_disk_releases_only_the_reserve_that_it_needs(
         fill(data, monkeypatch)
         store.write([drop()])
         assert MIB < store.reserve.missing_bytes < 2 * MIB
-        assert store.pending_bytes > store.reserve.missing_bytes, "records must not take that space"
+        assert store.required_headroom_bytes > store.reserve.missing_bytes, "records must not take that space"
         fill(data, monkeypatch, keeps_filling=True)
         with pytest.raises(StorageStalled):
             store.write([put_row()])

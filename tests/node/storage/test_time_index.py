@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.storage.keys import Family, decode_key_number, decode_number, generation_range, pair_key
+from raftmq.node.storage.keys import Family, decode_key_number, decode_number, generation_number_key, generation_range
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, drop, put
 from tests.support.storage.rocks_store import abandon
@@ -94,8 +94,8 @@ def test_time_lookup_finds_records_of_a_partly_trimmed_second(store: RocksStore)
     log = timed(5000, 5400, 5999, 6000, 9000)
     store.write([put(log.entries)])
     batch = store._database.batch()
-    batch.delete_range(Family.TIMES, pair_key(GENERATION, 5), pair_key(GENERATION, 6))
-    batch.delete_range(Family.OFFSETS, pair_key(GENERATION, 0), pair_key(GENERATION, 3))
+    batch.delete_range(Family.TIMES, generation_number_key(GENERATION, 5), generation_number_key(GENERATION, 6))
+    batch.delete_range(Family.OFFSETS, generation_number_key(GENERATION, 0), generation_number_key(GENERATION, 3))
     store._database.write(batch)
     assert [store.offset_at(GENERATION, at) for at in (0, 5400, 5500, 6000, 6001, 9001)] == [3, 3, 6, 9, 12, None]
 

@@ -13,9 +13,9 @@ import pytest
 
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import HardState
-from raftmq.node.io_interfaces import Anchor, PutEntries, PutReplica, PutState, StateKind, StorageRefused
+from raftmq.node.io_interfaces import LogAnchor, PutEntries, PutReplica, PutState, StateKind, StorageRefused
 from raftmq.node.storage import row_codec as rows
-from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, pair_key
+from raftmq.node.storage.keys import IDENTITY_KEY, Family, generation_number_key, replica_metadata_key
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Report, Severity, verify
@@ -65,7 +65,7 @@ def test_verify_passes_an_intact_disk_and_leaves_it_unchanged(
     before = {file.name: file.read_bytes() for file in path.rglob("*") if file.is_file()}
     report = verify(path)
     assert errors(report) == []
-    assert report.is_sound
+    assert report.has_no_errors
     assert {file.name: file.read_bytes() for file in path.rglob("*") if file.is_file()} == before
     assert report.identity is not None
     assert (report.identity.node, report.identity.boot_count) == (NODE, 1)
@@ -82,7 +82,7 @@ def test_verify_does_not_write_to_the_data_directory(flushed: Path, tmp_path: Pa
     """On a read-only mount any write fails, even one of the same bytes."""
     path = copied(flushed, tmp_path)
     before = {file: file.stat().st_mtime_ns for file in path.rglob("*")}
-    assert verify(path).is_sound
+    assert verify(path).has_no_errors
     assert {file: file.stat().st_mtime_ns for file in path.rglob("*")} == before
 
 
@@ -103,7 +103,7 @@ def test_verify_accepts_a_torn_record_at_the_end_of_the_wal(killed: Path, tmp_pa
     content = wal.read_bytes().rstrip(b"\0")
     wal.write_bytes(content + content[:40])
     report = verify(path)
-    assert report.is_sound
+    assert report.has_no_errors
     assert any("log does not end with a whole record" in note for note in notes(report))
 
 
@@ -111,7 +111,7 @@ def test_verify_passes_with_a_note_if_stored_log_data_belongs_to_no_replica(flus
     path = copied(flushed, tmp_path)
     write(path, PutEntries(Generation(9), tuple(real_log(3))))
     report = verify(path)
-    assert report.is_sound
+    assert report.has_no_errors
     assert "database: generation 9 belongs to no replica: leftover data in log, payload, offsets, times" in notes(
         report
     )
@@ -124,7 +124,7 @@ def test_verify_accepts_a_partly_received_snapshot(flushed: Path, tmp_path: Path
     store.write([PutReplica(row), PutEntries(Generation(9), tuple(real_log(3)))])
     store.close()
     report = verify(path)
-    assert report.is_sound
+    assert report.has_no_errors
     assert any("a snapshot was being received" in note for note in notes(report))
     assert not any("belongs to no replica" in note for note in notes(report))
 
@@ -134,7 +134,7 @@ def test_verify_notes_loose_permissions_and_foreign_files(flushed: Path, tmp_pat
     path.chmod(0o755)
     (path / "thesis.tex").write_text("a copy may hold more")
     report = verify(path)
-    assert report.is_sound
+    assert report.has_no_errors
     assert len([note for note in notes(report) if note.startswith("directory")]) == 2
 
 
@@ -166,7 +166,7 @@ def test_verify_rejects_the_data_directory_of_a_running_node(tmp_path: Path) -> 
             verify(tmp_path / "data")
     finally:
         store.close()
-    assert verify(tmp_path / "data").is_sound
+    assert verify(tmp_path / "data").has_no_errors
 
 
 @pytest.mark.parametrize("what", ["STORE_FORMAT", "REPLICA_FORMAT"])
@@ -209,7 +209,7 @@ def test_verify_detects_a_flipped_bit_in_any_sst_or_blob_file(
         size = (path / file).stat().st_size
         flip(path / file, min(size - 1, size * (2 * part + 1) // (2 * SLICES)))
         report = verify(path)
-        if report.is_sound:
+        if report.has_no_errors:
             # Properties and statistics of a table may differ without anything being lost.
             assert all_rows(path) == all_rows(flushed), f"{file} was changed, and nobody noticed"
 
@@ -245,7 +245,7 @@ def test_verify_detects_a_truncated_or_missing_write_ahead_log(killed: Path, tmp
     wal.write_bytes(wal.read_bytes()[: wal.stat().st_size // 2])
     assert any("synced writes are missing:" in error for error in errors(verify(path)))
     wal.unlink()
-    assert not verify(path).is_sound
+    assert not verify(path).has_no_errors
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-*[0-9]", "marker"])
@@ -264,7 +264,7 @@ def test_verify_command_accepts_one_corrupt_copy_in_the_sync_checkpoint_file_but
 ) -> None:
     path = copied(flushed, tmp_path)
     flip(path / "marker", 4096 + 20)
-    assert verify(path).is_sound
+    assert verify(path).has_no_errors
     assert any("slot 2" in note for note in notes(verify(path)))
     flip(path / "marker", 20)
     assert any("cannot check whether synced writes are missing" in error for error in errors(verify(path)))
@@ -279,7 +279,7 @@ def test_verify_command_detects_a_sync_checkpoint_file_copied_from_another_disk(
 
 
 ENTRIES = real_log(40, seed=GROUP)
-KEY = pair_key(GENERATION, 5)
+KEY = generation_number_key(GENERATION, 5)
 ROW = ENTRIES[4]
 CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     "missing entry": (lambda _, b: b.delete(Family.LOG, KEY), "the log holds entry 6 where 5 should be"),
@@ -291,19 +291,21 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
     "missing payload": (lambda _, b: b.delete(Family.PAYLOAD, KEY), "entry 5: its payload is missing"),
     "other payload": (lambda _, b: b.put(Family.PAYLOAD, KEY, b"x"), "entry 5: its payload fails its checksum"),
     "surplus payload": (
-        lambda _, b: b.put(Family.PAYLOAD, pair_key(GENERATION, 77), b"x"),
+        lambda _, b: b.put(Family.PAYLOAD, generation_number_key(GENERATION, 77), b"x"),
         "there is a payload for entry 77, which the log lacks",
     ),
     "missing offset": (
-        lambda _, b: b.delete(Family.OFFSETS, pair_key(GENERATION, ROW.base_offset)),
+        lambda _, b: b.delete(Family.OFFSETS, generation_number_key(GENERATION, ROW.base_offset)),
         f"offset {ROW.base_offset} is missing from the offset index",
     ),
     "other offset row": (
-        lambda _, b: b.put(Family.OFFSETS, pair_key(GENERATION, ROW.base_offset), rows.encode_offset(ENTRIES[5])),
+        lambda _, b: b.put(
+            Family.OFFSETS, generation_number_key(GENERATION, ROW.base_offset), rows.encode_offset_row(ENTRIES[5])
+        ),
         f"the offset index and the log disagree about offset {ROW.base_offset}",
     ),
     "wrong second": (
-        lambda _, b: b.put(Family.TIMES, pair_key(GENERATION, 1_700_000_002), b"\0" * 7 + b"\x01"),
+        lambda _, b: b.put(Family.TIMES, generation_number_key(GENERATION, 1_700_000_002), b"\0" * 7 + b"\x01"),
         "the time index has offset 1 for second 1700000002",
     ),
     "missing state": (
@@ -311,15 +313,15 @@ CASES: dict[str, tuple[Callable[[RocksStore, Any], object], str]] = {
         "derived state differs from a replay of the log: producer",
     ),
     "state beyond the log": (
-        lambda _, b: [b.delete(Family.LOG, pair_key(GENERATION, index)) for index in (39, 40)],
+        lambda _, b: [b.delete(Family.LOG, generation_number_key(GENERATION, index)) for index in (39, 40)],
         "derived state is at log index 40, but the log ends at 38",
     ),
     "undecodable row": (
-        lambda _, b: b.put(Family.RAFT, group_key(GROUP), b"\xff"),
+        lambda _, b: b.put(Family.RAFT, replica_metadata_key(GROUP), b"\xff"),
         f"group {GROUP}: a replica's stored metadata",
     ),
     "row of another group": (
-        lambda s, b: b.put(Family.RAFT, group_key(GROUP), rows.encode_replica(s.replicas()[2])),
+        lambda s, b: b.put(Family.RAFT, replica_metadata_key(GROUP), rows.encode_replica(s.replicas()[2])),
         f"stored metadata belongs to Raft group {TRIMMED}",
     ),
     "no identity": (lambda _, b: b.delete(Family.NODE, IDENTITY_KEY), "the identity row is missing"),
@@ -361,7 +363,7 @@ def test_verify_command_reports_a_checksum_mismatch_if_a_trimmed_logs_starting_h
 ) -> None:
     path = copied(flushed, tmp_path)
     store = RocksStore(path, node=NODE)
-    store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])
+    store.write([PutReplica(replace(store.replicas()[2], anchor=LogAnchor(offset=Offset(1))))])
     store.close()
     assert any(f"checksum of the log does not match at entry {TRIMMED_TO}" in error for error in errors(verify(path)))
 
@@ -374,7 +376,7 @@ def test_verify_detects_undecodable_producer_state(flushed: Path, tmp_path: Path
 
 def test_verify_caps_the_errors_reported_per_replica(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
-    tamper(path, lambda _, b: [b.put(Family.LOG, pair_key(GENERATION, n), b"junk") for n in range(1, 41)])
+    tamper(path, lambda _, b: [b.put(Family.LOG, generation_number_key(GENERATION, n), b"junk") for n in range(1, 41)])
     report = verify(path)
     found = [error for error in errors(report) if error.startswith(f"group {GROUP}")]
     assert len(found) == 21

@@ -35,7 +35,7 @@ def make_disk(path: Path, *, is_truncated: bool) -> list[bytes]:
     machine = MetadataMachine()
     for applied in log[:-3]:
         machine.apply(applied)
-    stored = machine.take_rows()
+    stored = machine.take_changed_rows()
     write(path, PutReplica(ROW), PutEntries(GENERATION, tuple(log)), *(PutState(GENERATION, *row) for row in stored))
     if is_truncated:
         write(path, *trimmed_row(ROW, log[20], Offset(0))[1])

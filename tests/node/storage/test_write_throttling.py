@@ -13,7 +13,7 @@ from raftmq.node.io_interfaces import StorageStalled
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_wrapper import Database
-from raftmq.node.storage.write_throttling import Pace
+from raftmq.node.storage.write_throttling import WritePacer
 
 pytestmark = pytest.mark.extended
 
@@ -55,7 +55,7 @@ class Controller:
 
 def run(controller: Controller, seconds: float, sizes: Iterator[int]) -> int:
     """Write as fast as the pacer allows, and return the number of refused writes."""
-    pace = Pace(lambda: controller.rate, lambda: controller.now)
+    pace = WritePacer(lambda: controller.rate, lambda: controller.now)
     end = controller.now + seconds
     refused = 0
     size = next(sizes)
@@ -91,7 +91,7 @@ def test_writer_paced_under_rocksdb_throttling_reaches_80_percent_of_the_allowed
 
 def test_write_pacer_follows_a_lower_rate_and_stops_when_throttling_ends() -> None:
     controller = Controller()
-    pace = Pace(lambda: controller.rate, lambda: controller.now)
+    pace = WritePacer(lambda: controller.rate, lambda: controller.now)
     pace.note_accepted(SIZE)
     pace.note_rejected(SIZE)
     at_first = pace.wait_s()

@@ -9,9 +9,9 @@ from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, O
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind, HardState
 from raftmq.core.records.batch import BATCH_VERSION, check_batch, make_batch
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 from raftmq.node.io_interfaces import (
-    Anchor,
+    LogAnchor,
     PutEntries,
     PutReplica,
     PutState,
@@ -57,7 +57,7 @@ def real_log(length: int, seed: int = 1) -> list[LogEntry]:
             payload = batch.payload
             count = batch.count
         entries.append(
-            seal(
+            build_entry(
                 previous_chain=CHAIN_START if last is None else last.chain,
                 index=LogIndex(number + 1),
                 term=TERM,
@@ -83,14 +83,14 @@ def replica(group: GroupId, generation: Generation, entries: list[LogEntry]) -> 
     return [
         PutReplica(row),
         PutEntries(generation, tuple(entries)),
-        *(PutState(generation, kind, key, value) for kind, key, value in machine.take_rows()),
+        *(PutState(generation, kind, key, value) for kind, key, value in machine.take_changed_rows()),
     ]
 
 
 def trimmed(group: GroupId, generation: Generation, entries: list[LogEntry]) -> list[WriteOp]:
     """Return the operations that trim a replica built by ``replica`` to start at entry TRIMMED_TO."""
     last = entries[TRIMMED_TO - 2]
-    anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
+    anchor = LogAnchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
     row = ReplicaRow(
         group, generation, HardState(TERM), ((LogIndex(0), MEMBERS),), entries[-1].index,
         LogIndex(TRIMMED_TO), anchor, last.next_offset,

@@ -8,8 +8,8 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import seal
-from raftmq.node.io_interfaces import Anchor
+from raftmq.core.records.log_entry import build_entry
+from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.replica import idle_cache_release
 from raftmq.node.tiering import segment_object
 from raftmq.node.tiering.bucket import UNREAD_S, Bucket
@@ -27,8 +27,8 @@ async def run_inline(work):
 
 def entries_from(first: int):
     return [
-        seal(
-            previous_chain=Anchor().chain, index=LogIndex(at + 1), term=Term(1), kind=EntryKind.DATA, version=1,
+        build_entry(
+            previous_chain=LogAnchor().chain, index=LogIndex(at + 1), term=Term(1), kind=EntryKind.DATA, version=1,
             base_offset=Offset(at), count=1, log_tick=0, wall_ms=0, inline=b"", payload=bytes([at]) * BLOCK_BYTES,
         )
         for at in range(first, first + BLOCKS)
@@ -43,7 +43,7 @@ async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     bucket = Bucket(store, "c", run_inline, cache_bytes)
     segments = []
     for first in (0, BLOCKS):
-        segment, content = segment_object.encode(Anchor(), entries_from(first), (), bytes(8))
+        segment, content = segment_object.encode(LogAnchor(), entries_from(first), (), bytes(8))
         await bucket.put(GROUP, segment, content)
         segments.append(segment)
     store.requests.clear()
@@ -51,7 +51,7 @@ async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     async def read(offset: int, max_bytes: int) -> None:
         (batch,) = await bucket.batches(GROUP, segments[offset // BLOCKS :], Offset(offset), Offset(99), max_bytes)
         assert batch.payload == bytes([offset]) * BLOCK_BYTES
-        await asyncio.gather(*bucket._loads.values())
+        await asyncio.gather(*bucket._loads_in_flight.values())
 
     return store, bucket, read
 
@@ -83,7 +83,7 @@ def test_idle_node_releases_its_tier_cache_once_the_readers_have_gone(one):
     node = host.node_core
     cache = node.caches["tier_cache"]
     full = cache.total
-    idle = idle_cache_release.IdleMemory(int, lambda: None, [*node.caches.values()], pytest.fail)
+    idle = idle_cache_release.IdleMemoryReleaser(int, lambda: None, [*node.caches.values()], pytest.fail)
 
     async def released():
         with mock.patch("asyncio.to_thread", run_inline), mock.patch.object(idle_cache_release, "KEPT_BYTES", 0):
@@ -109,7 +109,7 @@ async def test_tiered_reads_of_many_partitions_download_each_block_about_once(mo
     monkeypatch.setattr("raftmq.node.tiering.bucket.PIECE_BYTES_MIN", 1)
     bucket = Bucket(SimObjectStore(Random(0)), "c", run_inline, configured * BLOCK_BYTES)
     groups = [*map(GroupId, range(1, 21))]
-    segment, content = segment_object.encode(Anchor(), entries_from(0), (), bytes(8))
+    segment, content = segment_object.encode(LogAnchor(), entries_from(0), (), bytes(8))
     for group in groups:
         await bucket.put(group, segment, content)
     assert segment.blocks == 1

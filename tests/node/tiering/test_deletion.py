@@ -14,8 +14,8 @@ from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import Outcomes
 from raftmq.node.object_store.interface import AccessDenied, StoreUnavailable
 from raftmq.node.tiering import layout
-from raftmq.node.tiering.layout import Claim
-from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.layout import OwnershipClaim
+from raftmq.node.tiering.ownership import BucketOwnership
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 from tests.support.faulty_store import FAULTS, fail_one_read
@@ -131,7 +131,7 @@ def test_tiered_storage_deletes_no_objects_while_a_cloned_node_also_claims_the_b
     one: TieredCluster,
 ) -> None:
     before, (core,) = fill(one), one.cluster.node_cores
-    (claim,) = layout.claims_in(one.store.objects)
+    (claim,) = layout.parse_claims(one.store.objects)
     one.store.objects[layout.claim_key(one.client.cluster_id, claim._replace(boot_count=9))] = b""
     one.do(one.client.admin.delete_topic("t"))
     one.wait(3 * DELAY_S)
@@ -194,10 +194,10 @@ def test_cloning_a_nodes_disk_blocks_tiered_storage_deletion_on_both_the_origina
 ) -> None:
     async def run() -> None:
         store = SimObjectStore(Random(0))
-        original = Ownership(store, "c", Claim(1, boots[0], "a" * 16), grace_s=0)
-        neighbour = Ownership(store, "c", Claim(2, 1, "b" * 16), grace_s=0)
+        original = BucketOwnership(store, "c", OwnershipClaim(1, boots[0], "a" * 16), grace_s=0)
+        neighbour = BucketOwnership(store, "c", OwnershipClaim(2, 1, "b" * 16), grace_s=0)
         assert [await original.check(), await neighbour.check()] == [True, True]
-        clone = Ownership(store, "c", Claim(1, boots[1], "c" * 16), grace_s=3_600)
+        clone = BucketOwnership(store, "c", OwnershipClaim(1, boots[1], "c" * 16), grace_s=3_600)
         assert not await clone.check()
         assert [await original.check(), await neighbour.check(), await clone.check()] == [False] * 3
         assert clone.has_conflict
@@ -210,7 +210,7 @@ def test_cloning_a_nodes_disk_blocks_tiered_storage_deletion_on_both_the_origina
 async def test_known_conflict_forbids_deletion_whichever_read_of_the_store_fails(fault: str) -> None:
     for number in count():
         store = SimObjectStore(Random(0))
-        ownership = Ownership(store, "c", Claim(1, 1, "a" * 16), grace_s=0)
+        ownership = BucketOwnership(store, "c", OwnershipClaim(1, 1, "a" * 16), grace_s=0)
         store.objects[layout.conflict_key("c")] = b""
         assert not await ownership.check()
         with pytest.MonkeyPatch.context() as patch, suppress(StoreUnavailable):

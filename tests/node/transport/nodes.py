@@ -17,7 +17,7 @@ from raftmq.core.raft.types import Entry
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, NodeHeartbeat, PeerInfo, SnapshotPart
 from raftmq.node.transport.path_dialer import PathDialer
-from raftmq.node.transport.send_queue import OutboxLimits
+from raftmq.node.transport.send_queue import SendQueueLimits
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from tests.node.storage.build import sealed
@@ -117,7 +117,11 @@ class Node:
     """One node: a listener, links, a recorder. ``stop`` and ``start`` restart it on its port with the next boot."""
 
     def __init__(
-        self, node: int, cluster_id: str = CLUSTER, limits: OutboxLimits | None = None, security: Security = PLAIN_TEXT
+        self,
+        node: int,
+        cluster_id: str = CLUSTER,
+        limits: SendQueueLimits | None = None,
+        security: Security = PLAIN_TEXT,
     ) -> None:
         self.id = NodeId(node)
         self.boot = 0

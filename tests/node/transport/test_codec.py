@@ -23,16 +23,16 @@ from raftmq.core.raft.messages import (
 from raftmq.core.raft.types import Entry, EntryKind, Membership, SnapshotMeta
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.node.io_interfaces import (
-    DiskLevel,
+    DiskSpaceLevel,
     Frame,
     GroupMessage,
     LeaderNotice,
-    LedSet,
+    LedGroupList,
     NodeHeartbeat,
     NodeHeartbeatAck,
 )
 from raftmq.node.transport import codec
-from raftmq.node.transport.codec import TERM_MAX, DecodedFrame, Lane, decode_frame, encode_frame, parse_frame
+from raftmq.node.transport.codec import TERM_MAX, DecodedFrame, SendPriority, decode_frame, encode_frame, parse_frame
 from tests.node.storage.build import sealed
 
 pytestmark = pytest.mark.extended
@@ -91,8 +91,8 @@ term_maps = st.dictionaries(groups, terms, max_size=5)
 @st.composite
 def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
     version = draw(counters)
-    led = LedSet(version, draw(term_maps), draw(counters)) if draw(st.booleans()) else None
-    disk = draw(st.sampled_from(DiskLevel))
+    led = LedGroupList(version, draw(term_maps), draw(counters)) if draw(st.booleans()) else None
+    disk = draw(st.sampled_from(DiskSpaceLevel))
     wall_ms = draw(st.integers(0, 2**48))
     is_leaving = draw(st.booleans())
     kafka = None if led is None else draw(st.none() | st.tuples(st.text(max_size=9), st.integers(1, 65_535)))
@@ -142,7 +142,7 @@ def test_peer_frame_encoding_is_deterministic_and_concatenated_chunks_decode_as_
     first: Frame, second: Frame
 ) -> None:
     assert encode_frame(first) == encode_frame(first)
-    data = [piece for frame in (first, second) for piece in encode_frame(frame) if piece.lane >= Lane.CONTROL]
+    data = [piece for frame in (first, second) for piece in encode_frame(frame) if piece.lane >= SendPriority.CONTROL]
     whole = decoded(b"".join(piece.data for piece in data)).frame
     parts = [decoded(piece.data).frame for piece in data]
     assert whole.messages == tuple(message for part in parts for message in part.messages)
@@ -157,7 +157,7 @@ def test_peer_messages_with_only_zero_fields_round_trip() -> None:
     """The frame has several kinds of Raft message, a heartbeat and its acknowledgement, all with default values."""
     zero = (PEER, ME, Term(0))
     frame = Frame(
-        NodeHeartbeat(0, 0, LedSet(0, {})),
+        NodeHeartbeat(0, 0, LedGroupList(0, {})),
         NodeHeartbeatAck(0, 0, {}),
         (
             GroupMessage(GroupId(0), RequestVote(*zero, LogIndex(0), Term(0))),
@@ -189,5 +189,11 @@ def test_frame_encoder_tags_heartbeats_control_messages_and_appends_with_their_p
             GroupMessage(GroupId(3), probe),
         ),
     )
-    lanes = [Lane.HEARTBEAT, Lane.HEARTBEAT_ACK, Lane.CONTROL, Lane.DATA, Lane.DATA]
+    lanes = [
+        SendPriority.HEARTBEAT,
+        SendPriority.HEARTBEAT_ACK,
+        SendPriority.CONTROL,
+        SendPriority.DATA,
+        SendPriority.DATA,
+    ]
     assert [piece.lane for piece in encode_frame(frame)] == lanes

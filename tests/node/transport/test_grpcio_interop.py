@@ -17,7 +17,7 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_rpc_client, peer_stream
 from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.server import PeerServer
-from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, Pings
+from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, KeepaliveSettings
 from tests.support.transport.tls import secured
 
 from .library import OPTIONS, REJECTION, GrpcioServer
@@ -46,7 +46,7 @@ async def pair(securities, monkeypatch):
     monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
     for module in (peer_stream, peer_rpc_client):  # many pings, and none is missed because the machine is busy
         for name in ("PINGS", "BULK_PINGS"):
-            monkeypatch.setattr(module, name, Pings(0.05, 1_000))
+            monkeypatch.setattr(module, name, KeepaliveSettings(0.05, 1_000))
     one = await Node(1, security=securities[0]).start()
     two = GrpcioServer(securities[1].grpc_server_credentials(client_certificates=True))
     await two.server.start()

@@ -20,7 +20,7 @@ from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire import http2_connection as http2
-from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
+from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, KeepaliveSettings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection, Method, Request
 from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection, call_unary
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
@@ -80,7 +80,7 @@ async def test_http2_messages_survive_window_changes_and_split_reads(seed):
 
 
 async def test_http2_client_calls_are_accepted_by_a_strict_server():
-    wire = Wire(OutboundConnection("x:1", Pings(60, 2)))
+    wire = Wire(OutboundConnection("x:1", KeepaliveSettings(60, 2)))
     judge = H2Connection(H2Configuration(client_side=False))
     judge.initiate_connection()
     wire.connection.data_received(judge.data_to_send())
@@ -139,7 +139,7 @@ async def test_a_unary_call_takes_one_write_in_each_direction_if_the_window_allo
 
     counts = CallCounts()
     request = BytesValue(value=bytes(size)).SerializeToString()
-    client = Wire(OutboundConnection("x:1", Pings(60, 2)))
+    client = Wire(OutboundConnection("x:1", KeepaliveSettings(60, 2)))
     server = Wire(InboundConnection("test", begin))
     server.connection.data_received(client.take())
     client.connection.data_received(server.take())
@@ -174,7 +174,7 @@ VIOLATIONS = {
     "headers that are none": GREETING + frames.HeadersFrame(1, b"\xff" * 9, flags=["END_HEADERS"]).serialize(),
     "a bomb of headers": GREETING
     + frames.HeadersFrame(1, hpack.Encoder().encode([("a", "b" * 3_000)] * 99), flags=["END_HEADERS"]).serialize(),
-    "a window beyond the largest": GREETING + http2.window_update(0, NUMBER_MAX),
+    "a window beyond the largest": GREETING + http2.encode_window_update(0, NUMBER_MAX),
     "frames too small": PREFACE + http2.HEAD.pack(6 << 8 | 4, 0, 0) + struct.pack(">HI", 5, 0),
     "a push": GREETING + frames.PushPromiseFrame(1, 2, b"", flags=["END_HEADERS"]).serialize(),
 }
@@ -216,7 +216,7 @@ async def test_fuzzed_http2_input_at_worst_closes_the_connection():
 async def test_single_message_fast_path_matches_the_general_http2_parser(monkeypatch):
     """Each read is a frame or a part of one, often damaged, and arrives in any state of the connection and the call."""
     rng = random.Random(7)
-    short_cut = http2.Http2Connection._read_lone_message
+    short_cut = http2.Http2Connection._try_read_single_message
     taken = []
     messages = [framed(b""), framed(b"abc"), framed(bytes(40_000)), framed(b"abc")[:6], b"bc", framed(b"a") * 2]
     parts = [frames.DataFrame(number, data).serialize() for number in (1, 1, 3) for data in messages]
@@ -227,7 +227,7 @@ async def test_single_message_fast_path_matches_the_general_http2_parser(monkeyp
         return taken[-1]
 
     def outcome(reads, read_lone_message):
-        monkeypatch.setattr(http2.Http2Connection, "_read_lone_message", read_lone_message)
+        monkeypatch.setattr(http2.Http2Connection, "_try_read_single_message", read_lone_message)
         wire = echoing()
         for data in (GREETING + opening(1), *reads):
             wire.connection.data_received(data)
@@ -266,7 +266,7 @@ async def test_unread_responses_do_not_replenish_the_flow_control_window():
         assert wire.take() == b""
     waits = asyncio.create_task(call.answer())
     await asyncio.sleep(0)
-    assert wire.take() == http2.window_update(1, CALL_WINDOW)
+    assert wire.take() == http2.encode_window_update(1, CALL_WINDOW)
     wire.connection.data_received(part * 9)
     assert "received data after the end of a call" in wire.connection.reason
     await waits
@@ -342,7 +342,7 @@ async def test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arr
     frame = frames.DataFrame(1, framed(message)).serialize()
     for at in range(0, 800_000, 100_000):
         wire.connection.data_received(frame[at : at + 100_000])
-        assert wire.take() == http2.window_update(1, 100_000 if at else 100_000 - http2.HEAD.size)
+        assert wire.take() == http2.encode_window_update(1, 100_000 if at else 100_000 - http2.HEAD.size)
     wire.connection.data_received(frame[800_000:])
     assert message[:1_000] in wire.take()
 
@@ -354,7 +354,7 @@ async def test_http2_connection_window_is_replenished(monkeypatch):
     monkeypatch.setattr(http2, "NUMBER_MAX", window)
     monkeypatch.setattr(http2, "CALL_WINDOW", window)
     server = Wire(InboundConnection("test", lambda *call: InboundCall(*call, CallCounts())))
-    client = Wire(OutboundConnection("x", Pings(60, 2)))
+    client = Wire(OutboundConnection("x", KeepaliveSettings(60, 2)))
     message = bytes(100_000)
     call = OutboundCall(client.connection, "/a/B")
     for _ in range(3 * window // len(message)):
@@ -380,7 +380,7 @@ async def test_any_received_byte_resets_the_ping_timeout():
     for _ in range(5):
         wire.connection._on_ping_timer()
         wire.connection._on_ping_timer()
-        wire.connection.data_received(http2.window_update(0, 1))
+        wire.connection.data_received(http2.encode_window_update(0, 1))
     for _ in range(3):
         assert not wire.connection.reason
         wire.connection._on_ping_timer()
@@ -389,7 +389,7 @@ async def test_any_received_byte_resets_the_ping_timeout():
 
 async def test_http2_connection_tolerates_more_missed_pings_under_overload_before_timing_out():
     wire = dialled()
-    wire.connection._pings = Pings(every_s=1.0, misses=2, slack=lambda: 3.0)
+    wire.connection._pings = KeepaliveSettings(every_s=1.0, misses=2, slack=lambda: 3.0)
     for _ in range(7):
         assert not wire.connection.reason
         wire.connection._on_ping_timer()
@@ -414,7 +414,7 @@ def test_cached_hpack_header_blocks_decode_correctly():
     for seed in range(50):
         rng = random.Random(seed)
         encoder = hpack.Encoder()
-        unpacker = headers.Unpacker()
+        unpacker = headers.HeaderBlockDecoder()
         for _ in range(40):
             if rng.random() < 0.2:
                 encoder.header_table_size = rng.choice((0, 40, 4_096))

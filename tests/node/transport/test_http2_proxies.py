@@ -15,7 +15,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_rpc_client import FORWARD_CONNECTIONS_MAX, ForwardChannel
-from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, Pings
+from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, KeepaliveSettings
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, dial_directly
 from .relay import Relay
@@ -184,7 +184,7 @@ async def test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome
     upstream: Upstream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("PINGS", "BULK_PINGS"):
-        monkeypatch.setattr(peer_stream, name, Pings(0.02, 20))
+        monkeypatch.setattr(peer_stream, name, KeepaliveSettings(0.02, 20))
     one = await Node(1).start()
     try:
         one.transport.set_peers({TWO: ("127.0.0.1", upstream.proxy.port)})

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.node.transport import path_finder
-from raftmq.node.transport.codec import decode_offer, encode_offer
+from raftmq.node.transport.codec import decode_relay_offer, encode_relay_offer
 from raftmq.node.transport.path_finder import CHECKS_MIN, PathFinder
 from raftmq.node.transport.route_table import DIRECT, RELAYS_MAX, RouteTable
 from tests.clock import LoopClock
@@ -27,7 +27,7 @@ def exchange_offers(tables, links):
     for _ in range(RELAYS_MAX + 1):
         offers = {node: table.make_offer(set(NODES) - {node}) for node, table in tables.items()}
         for source, target in links:
-            tables[source].set_neighbour(target, decode_offer(encode_offer(offers[target])))
+            tables[source].set_neighbour(target, decode_relay_offer(encode_relay_offer(offers[target])))
 
 
 @given(st.sets(st.sampled_from(LINKS)), st.sets(st.sampled_from(LINKS)))
@@ -53,7 +53,7 @@ def test_offered_path_that_loops_or_is_too_long_is_ignored(relays):
 
 
 def test_malformed_offer_offers_nothing():
-    assert decode_offer(b"\xff") == {}
+    assert decode_relay_offer(b"\xff") == {}
 
 
 class Network:
@@ -90,7 +90,7 @@ class Network:
         self.changes.append(self.finder.path_to(node))
         self.finder.on_stream_up(node)
 
-    def announce(self, offer):
+    def announce_relay_offer(self, offer):
         self.offers.append(offer)
 
     async def time_out(self, *working):

@@ -17,10 +17,10 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_stream import LinkStats
-from raftmq.node.transport.send_queue import OutboxLimits
+from raftmq.node.transport.send_queue import SendQueueLimits
 from raftmq.node.transport.wire import inbound as serving
 from raftmq.node.transport.wire.grpc_call import Call
-from raftmq.node.transport.wire.http2_connection import Pings
+from raftmq.node.transport.wire.http2_connection import KeepaliveSettings
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay
@@ -54,7 +54,7 @@ class Link:
 
 
 @asynccontextmanager
-async def linked(limits: OutboxLimits | None = None) -> AsyncIterator[Link]:
+async def linked(limits: SendQueueLimits | None = None) -> AsyncIterator[Link]:
     one = await Node(1, limits=limits).start()
     two = await Node(2).start()
     relay = await Relay(two.port).start()
@@ -188,7 +188,7 @@ async def test_silent_peer_is_not_reported_lost_after_a_cut_connection(link: Lin
 
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_stream, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(peer_stream, "PINGS", KeepaliveSettings(0.02, 20))
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
@@ -214,7 +214,7 @@ async def test_peer_link_reconnects_after_one_way_packet_loss_while_the_reverse_
 
 async def test_peer_listener_closes_a_half_open_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """The listener's end of the connection is still open, but nothing will ever arrive."""
-    monkeypatch.setattr(serving, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(serving, "PINGS", KeepaliveSettings(0.02, 20))
     async with linked() as link:
         connections = [stream.connection for stream in link.two.server._streams.values()]
         link.relay.forward.clear()
@@ -225,7 +225,7 @@ async def test_peer_listener_closes_a_half_open_connection(monkeypatch: pytest.M
 async def test_idle_peer_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both ends send pings while there is no data."""
     for module, name in ((peer_stream, "PINGS"), (peer_stream, "BULK_PINGS"), (serving, "PINGS")):
-        monkeypatch.setattr(module, name, Pings(0.01, 20))
+        monkeypatch.setattr(module, name, KeepaliveSettings(0.01, 20))
     async with linked() as link:
         chunks = link.relay.chunks
         await link.relay.until(lambda: link.relay.chunks > chunks + 100)  # each end must have pinged more than twice
@@ -233,7 +233,7 @@ async def test_idle_peer_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_stalled_peer_overflows_the_send_queue_and_restarts_the_stream() -> None:
-    async with linked(OutboxLimits(max_bytes=1_000_000)) as link:
+    async with linked(SendQueueLimits(max_bytes=1_000_000)) as link:
         link.relay.forward.clear()
         sent = 0
         async with asyncio.timeout(TIMEOUT_S):
@@ -290,7 +290,7 @@ async def test_set_peers_redials_a_changed_address_and_drops_removed_peers(link:
     link.one.transport.set_peers({})
     assert link.one.transport.stats == ()
     link.one.transport.send(TWO, Channel.RAFT, heartbeat(2))
-    assert link.one.transport.dropped_unknown == 1
+    assert link.one.transport.frames_to_unknown_peers == 1
 
 
 async def test_setting_the_same_peers_changes_nothing(link: Link) -> None:

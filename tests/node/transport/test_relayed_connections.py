@@ -19,7 +19,7 @@ from raftmq.node.io_interfaces import Channel, SnapshotEnd
 from raftmq.node.transport import path_finder, peer_rpc_client, peer_stream, tunnel
 from raftmq.node.transport.path_dialer import CHECK_PATH
 from raftmq.node.transport.peer_rpc_client import BULK_PINGS
-from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, Pings
+from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, KeepaliveSettings
 from raftmq.node.transport.wire.outbound import OutboundCall, open_connection
 from tests.support.transport.tls import secured
 
@@ -110,7 +110,7 @@ async def test_streams_calls_and_snapshots_bypass_a_broken_link_until_it_heals(m
 
 
 async def test_link_that_goes_silent_is_bypassed(mesh, monkeypatch):
-    monkeypatch.setattr(peer_stream, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(peer_stream, "PINGS", KeepaliveSettings(0.02, 20))
     await mesh.start()
     await mesh.wait_for_path(2, ())
     mesh.links[1, 2].forward.clear()
@@ -120,7 +120,7 @@ async def test_link_that_goes_silent_is_bypassed(mesh, monkeypatch):
 
 async def test_link_that_drops_only_large_packets_is_bypassed(mesh, monkeypatch):
     """Keepalives and handshakes pass, so only the call's own connection notices."""
-    monkeypatch.setattr(peer_rpc_client, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(peer_rpc_client, "PINGS", KeepaliveSettings(0.02, 20))
     await mesh.start()
     await mesh.wait_for_path(2, ())
     mesh.links[1, 2].chunk_bytes_max = 1_400
@@ -130,7 +130,7 @@ async def test_link_that_drops_only_large_packets_is_bypassed(mesh, monkeypatch)
 
 
 async def test_only_link_stays_down_while_it_drops_large_packets(mesh, monkeypatch):
-    monkeypatch.setattr(peer_stream, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(peer_stream, "PINGS", KeepaliveSettings(0.02, 20))
     monkeypatch.setattr(peer_stream, "HANDSHAKE_TIMEOUT_S", 0.2)
     await mesh.start(Node(1), Node(2))
     await mesh.wait_for_path(2, ())

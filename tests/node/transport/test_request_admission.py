@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import DeadlineExceeded, MemoryPressure
-from raftmq.node.net.request_admission import AT_ONCE_MIN, Arrivals
+from raftmq.node.net.request_admission import AT_ONCE_MIN, RequestReceiver
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from tests.clock import LoopClock
 
@@ -27,7 +27,7 @@ class PendingRequest:
         return await self.data
 
 
-async def started(arrivals: Arrivals, count: int) -> tuple[list[PendingRequest], list[asyncio.Task[bytes]]]:
+async def started(arrivals: RequestReceiver, count: int) -> tuple[list[PendingRequest], list[asyncio.Task[bytes]]]:
     contexts: list[Any] = [PendingRequest() for _ in range(count)]
     reading = [asyncio.create_task(arrivals.message(context)) for context in contexts]
     await asyncio.sleep(0)
@@ -43,7 +43,7 @@ async def pass_time(clock: LoopClock, seconds: int) -> None:
 
 
 async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_at_a_time() -> None:
-    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
+    arrivals = RequestReceiver(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
     contexts, reading = await started(arrivals, AT_ONCE_MIN + 2)
     assert sum(context.is_asked_for for context in contexts) == AT_ONCE_MIN
     contexts[0].data.set_result(b"small")
@@ -59,7 +59,7 @@ async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_
 async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_another_user_still_waits(size) -> None:
     held = 100
     budget = MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
-    arrivals = Arrivals(LARGEST, 10, budget, lambda: held)
+    arrivals = RequestReceiver(LARGEST, 10, budget, lambda: held)
     (first,), (reading,) = await started(arrivals, 1)
     first.data.set_result(bytes(size))
     await reading
@@ -77,7 +77,7 @@ async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_anoth
 
 
 async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concurrently() -> None:
-    contexts, reading = await started(Arrivals(LARGEST, 10, MemoryBudget(0)), 99)
+    contexts, reading = await started(RequestReceiver(LARGEST, 10, MemoryBudget(0)), 99)
     assert all(context.is_asked_for for context in contexts)
     for context in contexts:
         context.data.set_result(b"")
@@ -87,7 +87,7 @@ async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concu
 async def test_stalled_grpc_request_bodies_use_memory_budget_until_timeout_and_block_no_others() -> None:
     clock = LoopClock()
     budget = MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
-    contexts, reading = await started(Arrivals(LARGEST, 10, budget), 4 * AT_ONCE_MIN)
+    contexts, reading = await started(RequestReceiver(LARGEST, 10, budget), 4 * AT_ONCE_MIN)
     await pass_time(clock, 9)
     done = [task for task in reading if task.done()]
     assert all(isinstance(task.exception(), MemoryPressure) for task in done)
@@ -101,7 +101,7 @@ async def test_stalled_grpc_request_bodies_use_memory_budget_until_timeout_and_b
 
 
 async def test_cancelled_grpc_requests_free_their_admission_slots_for_the_next_request() -> None:
-    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
+    arrivals = RequestReceiver(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
     _, reading = await started(arrivals, 2 * AT_ONCE_MIN)
     for task in reading:
         task.cancel()
@@ -114,6 +114,6 @@ async def test_cancelled_grpc_requests_free_their_admission_slots_for_the_next_r
 @pytest.mark.parametrize("limit", [0, 10_000])
 async def test_grpc_request_whose_body_never_arrives_fails_with_deadline_exceeded(limit: int) -> None:
     clock = LoopClock()
-    _, (reading,) = await started(Arrivals(LARGEST, 10, MemoryBudget(limit)), 1)
+    _, (reading,) = await started(RequestReceiver(LARGEST, 10, MemoryBudget(limit)), 1)
     await pass_time(clock, 11)
     assert isinstance(reading.exception(), DeadlineExceeded)

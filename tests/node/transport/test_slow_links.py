@@ -22,7 +22,7 @@ LARGE_FRAME = frames.DataFrame(1, framed(bytes(900_000))).serialize()
 
 
 def accepted_stream(node: Node, *metadata: str) -> Wire:
-    wire = Wire(InboundConnection("test:1", node.server._begin))
+    wire = Wire(InboundConnection("test:1", node.server._accept_call))
     block = headers.pack([(":path", peer_rpc_client.SEND), *((name, "1") for name in metadata)])
     request = frames.HeadersFrame(1, block, flags=["END_HEADERS"]).serialize()
     wire.connection.data_received(GREETING + request + frames.DataFrame(1, framed(hello())).serialize())
@@ -73,10 +73,10 @@ async def test_slow_snapshot_part_does_not_time_out_while_bytes_arrive(monkeypat
     monkeypatch.setattr(peer_rpc_client, "PART_TIMEOUT_S", 0)
     wire = dialled()
     call = OutboundCall(wire.connection, "/a/B")
-    part = asyncio.create_task(peer_rpc_client._next_part(call))
+    part = asyncio.create_task(peer_rpc_client._receive_snapshot_part(call))
     for at in range(0, len(LARGE_FRAME), 50_000):
         await asyncio.sleep(0)
         wire.connection.data_received(LARGE_FRAME[at : at + 50_000])
     assert await part == bytes(900_000)
     with pytest.raises(TimeoutError):
-        await peer_rpc_client._next_part(call)
+        await peer_rpc_client._receive_snapshot_part(call)

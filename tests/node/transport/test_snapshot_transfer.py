@@ -16,7 +16,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import (
-    Anchor,
+    LogAnchor,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
@@ -37,7 +37,7 @@ HEAD = SnapshotHead(
     SnapshotMeta(LogIndex(9), Term(4), MEMBERS),
     b"chain--9",
     LogIndex(7),
-    Anchor(Term(3), b"chain--6", Offset(60), 600, 1_700_000_000_000),
+    LogAnchor(Term(3), b"chain--6", Offset(60), 600, 1_700_000_000_000),
     LogIndex(8),
 )
 

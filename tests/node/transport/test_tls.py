@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 from grpc import aio
 
-from raftmq.common.tls import node_name
-from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.common.tls import node_dns_name
+from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.diagnosis import AcceptedTransports, probe_tls
 from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.errors import Unavailable
@@ -84,7 +84,7 @@ async def test_peer_port_rejects_a_tls_client_without_a_certificate(nodes: tuple
     two = nodes[1]
     two.security.accepts_both = True
     credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate)
-    name = [("grpc.ssl_target_name_override", node_name(2, CLUSTER))]
+    name = [("grpc.ssl_target_name_override", node_dns_name(2, CLUSTER))]
     async with aio.secure_channel(f"127.0.0.1:{two.port}", credentials, name) as channel:
         with pytest.raises(aio.AioRpcError) as error:
             await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=TIMEOUT_S)
@@ -93,7 +93,7 @@ async def test_peer_port_rejects_a_tls_client_without_a_certificate(nodes: tuple
 
 def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORITY) -> aio.Channel:
     """Return the channel of an unknown peer that has a certificate."""
-    pems = authority.issue(name, names, Use.NODE)
+    pems = authority.issue(name, names, CertificateUsage.NODE)
     credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate, pems.key, pems.certificate)
     return aio.secure_channel(f"127.0.0.1:{node.port}", credentials)
 
@@ -106,15 +106,15 @@ async def test_peer_calls_require_the_certificate_of_the_calling_node(nodes: tup
         "Identify": peer_pb2.IdentifyRequest(**sender),
         "Forward": peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1),
     }
-    for names in ((), (node_name(3, CLUSTER),), (node_name(1, "another"),)):
-        async with _channel(two, node_name(1, CLUSTER), *names) as channel:
+    for names in ((), (node_dns_name(3, CLUSTER),), (node_dns_name(1, "another"),)):
+        async with _channel(two, node_dns_name(1, CLUSTER), *names) as channel:
             for method, request in calls.items():
                 call = channel.unary_unary(f"/raftmq.internal.v1.Peer/{method}", None, None)
                 with pytest.raises(aio.AioRpcError) as error:
                     await call(request.SerializeToString(), timeout=TIMEOUT_S)
                 assert error.value.code() is grpc.StatusCode.PERMISSION_DENIED
             stream = open_stream(channel)
-            if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
+            if names == (node_dns_name(3, CLUSTER),):  # the others are refused before they have said anything
                 await stream.write(hello(1, to_node=2))
             assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert "but its certificate is issued for" in str(await stream.details())
@@ -126,7 +126,7 @@ async def test_removed_node_is_denied_every_peer_rpc_except_identify(nodes: tupl
     two = nodes[1]
     two.removed.add(1)
     service = peer_pb2.DESCRIPTOR.services_by_name["Peer"]
-    async with _channel(two, "x", node_name(1, CLUSTER)) as channel:
+    async with _channel(two, "x", node_dns_name(1, CLUSTER)) as channel:
         for method in service.methods:
             if method.name != "Identify":
                 call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=TIMEOUT_S)
@@ -134,14 +134,14 @@ async def test_removed_node_is_denied_every_peer_rpc_except_identify(nodes: tupl
                 assert "node 1 was removed from the cluster: stop it" in str(await call.details())
         asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
         assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=TIMEOUT_S)).me.node == 2
-    async with _channel(two, "x", node_name(1, CLUSTER), node_name(3, CLUSTER)) as channel:
+    async with _channel(two, "x", node_dns_name(1, CLUSTER), node_dns_name(3, CLUSTER)) as channel:
         request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=3, request=b"x")
         assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=TIMEOUT_S)).response == b"x"
 
 
 async def test_peer_port_rejects_a_client_certificate_from_another_ca(nodes: tuple[Node, Node]) -> None:
     two = nodes[1]
-    async with _channel(two, "x", node_name(1, CLUSTER), authority=Authority.create("other")) as channel:
+    async with _channel(two, "x", node_dns_name(1, CLUSTER), authority=Authority.create("other")) as channel:
         with pytest.raises(aio.AioRpcError) as error:
             await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=TIMEOUT_S)
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE

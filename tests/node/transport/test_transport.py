@@ -11,14 +11,14 @@ import pytest_asyncio
 
 from raftmq.common.ids import NodeId
 from raftmq.node.io_interfaces import Channel, Frame
-from raftmq.node.transport.send_queue import OutboxLimits
+from raftmq.node.transport.send_queue import SendQueueLimits
 from raftmq.node.transport.transport import GrpcTransport
 
 from .nodes import Node, Recorder, append, heartbeat, info, reply
 
 TWO = NodeId(2)
 LARGE = bytes(300_000)
-LIMITS = OutboxLimits(max_pieces=200)
+LIMITS = SendQueueLimits(max_pieces=200)
 
 
 class Pair(NamedTuple):

@@ -15,15 +15,15 @@ from raftmq.core.metadata.validation import check_name
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import (
     Declaration,
-    binding_of,
-    from_label,
-    group_settings,
-    own_name,
+    build_binding,
     parse_queue_declaration,
+    parse_stored_declaration,
+    to_broker_name,
+    to_queue_group_settings,
 )
 from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envelope
 from raftmq.protocols.amqp.wire.errors import AmqpError
-from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
 
 
 def durable_declaration(**arguments: object) -> Declaration:
@@ -35,17 +35,17 @@ def durable_declaration(**arguments: object) -> Declaration:
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.text(min_size=1, max_size=255) | st.sampled_from([".", "..", "__groups", "__raftmq_x", "@" * 255]))
 def test_every_amqp_name_maps_to_a_valid_topic_name(name: str) -> None:
-    check_name(own_name(name))
-    assert own_name(own_name(name)) == own_name(name)
+    check_name(to_broker_name(name))
+    assert to_broker_name(to_broker_name(name)) == to_broker_name(name)
 
 
 def test_different_amqp_names_map_to_different_topic_names() -> None:
-    assert (own_name("orders.eu-1"), own_name("w1@host")) == ("orders.eu-1", "w1_x40_host")
-    assert own_name("@" * 254 + "a") != own_name("@" * 254 + "b")
+    assert (to_broker_name("orders.eu-1"), to_broker_name("w1@host")) == ("orders.eu-1", "w1_x40_host")
+    assert to_broker_name("@" * 254 + "a") != to_broker_name("@" * 254 + "b")
 
 
 def test_queue_name_with_two_leading_underscores_is_not_escaped() -> None:
-    assert own_name("__schemas") == "__schemas"
+    assert to_broker_name("__schemas") == "__schemas"
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ def test_invalid_queue_argument_is_rejected_by_name(arguments: dict) -> None:
 )  # fmt: skip
 def test_valid_queue_arguments_give_valid_settings_and_round_trip(arguments: dict) -> None:
     declared = durable_declaration(**arguments)
-    check_settings(group_settings(declared))
-    assert from_label(declared.label) == declared
+    check_settings(to_queue_group_settings(declared))
+    assert parse_stored_declaration(declared.label) == declared
 
 
 @pytest.mark.parametrize(
@@ -82,15 +82,15 @@ def test_valid_queue_arguments_give_valid_settings_and_round_trip(arguments: dic
     ids=range(8),
 )  # fmt: skip
 def test_malformed_stored_amqp_queue_declaration_parses_to_none(label: str) -> None:
-    assert from_label(label) is None
+    assert parse_stored_declaration(label) is None
 
 
 def test_queue_redeclaration_must_match_in_all_relevant_arguments() -> None:
-    declarations.expect_same(
+    declarations.require_equivalent(
         durable_declaration(x_queue_type="quorum", x_queue_mode="lazy", mine=1), durable_declaration()
     )
     with pytest.raises(AmqpError, match=r"inequivalent arg 'x-message-ttl' .* received '6' but current is '5'"):
-        declarations.expect_same(durable_declaration(x_message_ttl=5), durable_declaration(x_message_ttl=6))
+        declarations.require_equivalent(durable_declaration(x_message_ttl=5), durable_declaration(x_message_ttl=6))
 
 
 @pytest.mark.parametrize("most", [0, 1, 5, 9, 10, 255])
@@ -115,13 +115,13 @@ def test_unknown_amqp_arguments_are_ignored() -> None:
 
 
 def test_fanout_bindings_with_different_routing_keys_stay_distinct() -> None:
-    keyed = [binding_of(ExchangeKind.FANOUT, key, {}, topic="q") for key in ("", "a", "b")]
+    keyed = [build_binding(ExchangeKind.FANOUT, key, {}, topic="q") for key in ("", "a", "b")]
     assert len(set(keyed)) == 3
     assert {binding.routing_key for binding in keyed} == {""}
 
 
 def test_dead_lettering_updates_x_death_and_removes_the_expiration() -> None:
-    letter = Envelope(route_of("shop", "k"), write_properties({"expiration": b"50"}))
+    letter = Envelope(encode_exchange_and_key("shop", "k"), encode_properties({"expiration": b"50"}))
     for _ in range(2):
         letter, _ = dead_letter_envelope(letter, "work", "rejected", "retry", None)
         letter, _ = dead_letter_envelope(letter, "wait", "expired", "shop", "again")

@@ -82,7 +82,7 @@ async def send_request(tmp_path: Path) -> Any:
 def _handlers(node: Node, data: Path) -> KafkaHandlers:
     lead(node)
     node.cluster.image = image_of(topic_record("orders", [1, 2, 3]), topic_record(THERE, [4], topic_id=2))
-    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+    node.calls.set_admission_policy(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
     view = MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues())
     logins = cast(SaslHandlers, SimpleNamespace(sasl_handshake=None, sasl_authenticate=None))
     config = parse(CLUSTER.replace("DATA", str(data))).node(1)

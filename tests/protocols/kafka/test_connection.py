@@ -149,7 +149,7 @@ async def test_pipelined_kafka_requests_stay_in_order_when_an_authentication_che
 async def secured_node() -> AsyncIterator[tuple[Node, list[str]]]:
     """Yield a node that requires authentication for every call, and an empty list."""
     async with running(1) as (node,):
-        node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+        node.calls.set_admission_policy(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
         yield node, []
 
 

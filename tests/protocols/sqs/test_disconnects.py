@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 
 
 def test_messages_received_as_an_sqs_client_disconnects_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
-    poll = receive_and_delete._poll
+    poll = receive_and_delete._long_poll
 
     async def poll_then_disconnect(session, *arguments, **options):
         received = await poll(session, *arguments, **options)
@@ -24,7 +24,7 @@ def test_messages_received_as_an_sqs_client_disconnects_are_released(monkeypatch
         async with cluster.sqs(1) as sqs, cluster.sqs(2) as leaving:
             queue = await sqs.create("orders", VisibilityTimeout=3_600)
             await sqs.send(queue, "order")
-            monkeypatch.setattr(receive_and_delete, "_poll", poll_then_disconnect)
+            monkeypatch.setattr(receive_and_delete, "_long_poll", poll_then_disconnect)
             with pytest.raises(ConnectionResetError):
                 await leaving.receive(queue, wait=1)
             await asyncio.sleep(5)  # virtual time

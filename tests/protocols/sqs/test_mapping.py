@@ -16,7 +16,7 @@ from raftmq.core.records.batch import check_records
 from raftmq.core.records.header_signatures import NO_SEALS
 from raftmq.protocols.sqs import attributes, record_mapping, request_parameters
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
-from raftmq.protocols.sqs.stored_attributes import Label, label_of
+from raftmq.protocols.sqs.stored_attributes import Label, parse_label
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive
@@ -36,10 +36,10 @@ ANY_JSON = st.recursive(
 
 def with_attributes(given: dict[str, str], *, is_fifo: bool = False) -> dict[str, str]:
     settings, label = attributes.apply_attributes(
-        attributes.first_settings(is_fifo=is_fifo, is_own=True), Label(), given
+        attributes.default_queue_settings(is_fifo=is_fifo, is_own=True), Label(), given
     )
     check_settings(settings)
-    return attributes.describe(settings, label_of(label.text), arn)
+    return attributes.describe(settings, parse_label(label.text), arn)
 
 
 def test_sqs_queue_attributes_are_returned_as_they_were_set() -> None:
@@ -86,7 +86,7 @@ def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo
 
 
 def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_format_when_set_again() -> None:
-    first = attributes.first_settings(is_fifo=True, is_own=True)
+    first = attributes.default_queue_settings(is_fifo=True, is_own=True)
     settings, label = attributes.apply_attributes(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
     assert (QUEUE_GROUP_SETTINGS.min_cluster_version(settings), label.delay_s) == (11, 5)
     settings, label = attributes.apply_attributes(settings, label, {"VisibilityTimeout": "9"})
@@ -97,17 +97,20 @@ def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_fo
 
 @given(ANY_JSON)
 def test_stored_sqs_queue_attributes_parse_from_any_json_and_round_trip(written: Any) -> None:
-    label = label_of(json.dumps(written))
-    assert label_of(label.text) == label
+    label = parse_label(json.dumps(written))
+    assert parse_label(label.text) == label
 
 
 @given(ANY_JSON)
 def test_sqs_json_parser_rejects_too_many_values_but_does_not_count_those_in_strings(tricky: Any) -> None:
     text = {"first": tricky, "body": '{"a":[1],\\' * request_parameters.VALUES_MAX}
-    assert request_parameters.json_object(json.dumps(text)) == text
-    assert request_parameters.json_object(json.dumps({**text, "many": [{}] * request_parameters.VALUES_MAX})) is None
+    assert request_parameters.parse_json_object(json.dumps(text)) == text
     assert (
-        request_parameters.json_object(json.dumps({**text, "many": [""] * 3 * request_parameters.VALUES_MAX})) is None
+        request_parameters.parse_json_object(json.dumps({**text, "many": [{}] * request_parameters.VALUES_MAX})) is None
+    )
+    assert (
+        request_parameters.parse_json_object(json.dumps({**text, "many": [""] * 3 * request_parameters.VALUES_MAX}))
+        is None
     )
 
 
@@ -122,7 +125,7 @@ def test_long_and_binary_message_attributes_round_trip() -> None:
         "text": {"DataType": "Binary.png", "BinaryValue": base64.b64encode(b"text").decode()},
     }
     record = types_pb2.Record()
-    record_mapping.add_attributes(record, record_mapping.attributes_of({"MessageAttributes": sent}))
+    record_mapping.add_attributes_as_headers(record, record_mapping.parse_attributes({"MessageAttributes": sent}))
     check_records([record])
     assert record_mapping.attributes_as_json(attributes_in(record)) == sent
 
@@ -137,7 +140,7 @@ def test_long_and_binary_message_attributes_round_trip() -> None:
 )  # fmt: skip
 def test_invalid_sqs_message_attribute_is_rejected(name: str, kind: str, value: str) -> None:
     with pytest.raises(SqsError):
-        record_mapping.attributes_of(
+        record_mapping.parse_attributes(
             {"MessageAttributes": {name: {"DataType": kind, "StringValue": value, "BinaryValue": value}}}
         )
 
@@ -151,7 +154,7 @@ HEADER_NAMES = st.sampled_from(
 def test_record_with_any_headers_is_a_valid_sqs_message_with_a_stable_id(headers: list[tuple[str, bytes]]) -> None:
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     returned = record_mapping.attributes_as_json(found := attributes_in(record))
-    assert record_mapping.attributes_of({"MessageAttributes": returned}) == found
+    assert record_mapping.parse_attributes({"MessageAttributes": returned}) == found
     system = record_mapping.system_headers(record, NO_SEALS, 0)
     known_by = record_mapping.message_id(record, system, b"here", 0, 7)
     copy = record_mapping.copy_for_move(record, system, known_by, NO_SEALS)
@@ -161,7 +164,7 @@ def test_record_with_any_headers_is_a_valid_sqs_message_with_a_stable_id(headers
 def test_message_attributes_are_selected_by_name_or_prefix() -> None:
     have: record_mapping.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
     chosen = [
-        list(record_mapping.Selection(asked).select(have))
+        list(record_mapping.AttributeSelector(asked).select(have))
         for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])
     ]
     assert chosen == [[*have], [*have], ["shop", "shop.id"], ["size"], []]

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import query_protocol
-from raftmq.protocols.sqs.errors import SqsError, no_such_queue
+from raftmq.protocols.sqs.errors import SqsError, no_such_queue_error
 from raftmq.protocols.sqs.request_parameters import FORBIDDEN
 
 COLOUR = {"colour": {"DataType": "String", "StringValue": "red"}}
@@ -105,5 +105,5 @@ def test_sqs_xml_responses_use_the_query_protocols_batch_element_names_and_error
     element = parsed(query_protocol.render_result(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
     assert [one.tag for one in element] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]
     assert element[2].findtext("SenderFault") == "true"
-    error = parsed(query_protocol.render_error(query_protocol.SQS, no_such_queue(), "1"))
+    error = parsed(query_protocol.render_error(query_protocol.SQS, no_such_queue_error(), "1"))
     assert [one.text for one in error[0]][:2] == ["Sender", "AWS.SimpleQueueService.NonExistentQueue"]

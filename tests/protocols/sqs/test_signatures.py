@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from raftmq.protocols.sqs import signatures
 from raftmq.protocols.sqs.errors import SqsError
-from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, parse_claim, string_to_sign
+from raftmq.protocols.sqs.signatures import SKEW_S, RequestHead, SigningKeys, parse_signature, string_to_sign
 
 pytestmark = pytest.mark.extended
 
@@ -29,27 +29,29 @@ TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage"}
 
 def signed(
     body: bytes = b"{}", headers: dict[str, str] = TARGET, target: str = "/", expires_s: int = 0, service: str = "sqs"
-) -> Head:
+) -> RequestHead:
     """Sign a request with botocore. A nonzero `expires_s` makes it a presigned URL."""
     request = AWSRequest("GET" if expires_s else "POST", f"http://{HOST}{target}", headers, body or None)
     scope = Credentials(KEY, SECRET), service, "eu-west-1"
     (SigV4QueryAuth(*scope, expires_s) if expires_s else SigV4Auth(*scope)).add_auth(request)
     address = urlsplit(request.url)
     sent = {name.lower(): [value] for name, value in request.headers.items()}
-    return Head(request.method, address.path.encode(), address.query.encode(), {"host": [HOST], **sent})
+    return RequestHead(request.method, address.path.encode(), address.query.encode(), {"host": [HOST], **sent})
 
 
-def verdict(head: Head, body: bytes = b"{}", secret: str = SECRET, after_s: int = 0) -> str:
+def verdict(head: RequestHead, body: bytes = b"{}", secret: str = SECRET, after_s: int = 0) -> str:
     try:
-        claim = parse_claim(head, time.time() + after_s)
+        claim = parse_signature(head, time.time() + after_s)
     except SqsError as error:
         return error.name
     if claim is None:
         return "unsigned"
-    return claim.key_id if SigningKeys().has_signed(secret, claim, string_to_sign(head, claim, body)) else "wrong"
+    return (
+        claim.key_id if SigningKeys().is_signature_valid(secret, claim, string_to_sign(head, claim, body)) else "wrong"
+    )
 
 
-def with_header(head: Head, name: str, *values: str) -> Head:
+def with_header(head: RequestHead, name: str, *values: str) -> RequestHead:
     return replace(head, headers={**head.headers, name: values})
 
 
@@ -117,8 +119,11 @@ def test_signing_key_cache_is_bounded_and_keeps_only_verified_keys(monkeypatch: 
     monkeypatch.setattr(signatures, "KEYS_KEPT", 1)
     keys = SigningKeys()
     for service in ("sqs", "sns", "sns"):
-        claim = parse_claim(head := signed(service=service), time.time())
+        claim = parse_signature(head := signed(service=service), time.time())
         assert claim is not None
         text = string_to_sign(head, claim, b"{}")
-        assert (keys.has_signed(SECRET, claim, text), keys.has_signed("another", claim, text)) == (True, False)
+        assert (keys.is_signature_valid(SECRET, claim, text), keys.is_signature_valid("another", claim, text)) == (
+            True,
+            False,
+        )
         assert list(keys.kept) == [(SECRET, claim.scope)]

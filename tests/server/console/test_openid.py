@@ -16,7 +16,7 @@ from raftmq.common.auth.token_groups import token_groups
 from raftmq.common.auth.token_identity import Identity, Issuer
 from raftmq.config.token_issuers import ConsoleLogin
 from raftmq.errors import Overloaded, Unauthenticated, Unavailable
-from raftmq.server.console.openid import LOGINS_MAX, RESPONSE_BYTES_MAX, Attempt, Provider
+from raftmq.server.console.openid import LOGINS_MAX, RESPONSE_BYTES_MAX, LoginAttempt, Provider
 from tests.support.openid import Scripted, serving, trusted_certificate
 
 pytestmark = pytest.mark.extended
@@ -27,10 +27,10 @@ EMAIL = {"email": "ada@example.com", "email_verified": True}
 COMPLETE = EMAIL | {"groups": ["platform"]}
 
 
-def client(scripted: Scripted, **settings: Any) -> tuple[Provider, Attempt]:
+def client(scripted: Scripted, **settings: Any) -> tuple[Provider, LoginAttempt]:
     login = ConsoleLogin(client_id="console", redirect_urls=(CONSOLE,), **settings)
     issuer = Issuer(scripted.issuer, "raftmq", "", "email", groups=GROUPS, fallback_claim="sub")
-    return Provider(issuer, login), Attempt.new(scripted.issuer, CONSOLE, "#/queues")
+    return Provider(issuer, login), LoginAttempt.new(scripted.issuer, CONSOLE, "#/queues")
 
 
 async def finish(
@@ -170,11 +170,11 @@ async def test_concurrent_logins_at_a_hanging_provider_are_limited(scripted: Scr
 
 @pytest.mark.parametrize("page", ["https://other.test/", "//other.test", "#/" + "x" * 2000, "#/a b", ""])
 def test_console_login_discards_a_return_url_that_is_not_a_console_page(page: str) -> None:
-    assert Attempt.new("issuer", CONSOLE, page).page == ""
-    assert Attempt.decode(Attempt("secret", "issuer", CONSOLE, page).encode()).page == ""
+    assert LoginAttempt.new("issuer", CONSOLE, page).page == ""
+    assert LoginAttempt.decode(LoginAttempt("secret", "issuer", CONSOLE, page).encode()).page == ""
 
 
 @pytest.mark.parametrize("cookie", ["", "ü", "A", "bnVsbA", "WzEsMiwzLDRd"])
 def test_corrupt_login_cookie_is_rejected(cookie: str) -> None:
     with pytest.raises(Unauthenticated):
-        Attempt.decode(cookie)
+        LoginAttempt.decode(cookie)

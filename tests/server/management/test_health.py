@@ -30,7 +30,7 @@ def test_quorum_critical_check_fails_if_stopping_the_host_loses_metadata_or_queu
     def failure(node: int) -> str:
         core = core_of(node)
         parts = SimpleNamespace(config=SimpleNamespace(node_id=node))
-        check = health.quorum_critical(SimpleNamespace(parts=parts, core=core, image=core.controller.image))
+        check = health.check_quorum_critical(SimpleNamespace(parts=parts, core=core, image=core.controller.image))
         try:
             sim.finish(sim.nodes[node].process, check, 1)
         except ApiError as error:

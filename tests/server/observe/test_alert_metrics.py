@@ -17,7 +17,7 @@ def test_node_metrics_count_its_halted_replicas_and_those_that_may_have_lost_wri
         group = cluster.create_topic("orders").partitions[0].group
         node = next(number for number in cluster.nodes if number != cluster.leader())
         assert (read(cluster, node, metrics.REPLICAS_SUSPECT), read(cluster, node, metrics.REPLICAS_HALTED)) == (0, 0)
-        cluster.until(lambda: cluster.nodes[node].lose_tail(1))
+        cluster.until(lambda: cluster.nodes[node].lose_synced_writes(1))
         cluster.cut_off(node)
         cluster.nodes[node].boot()
         cluster.until(lambda: cluster.nodes[node].node_core is not None)

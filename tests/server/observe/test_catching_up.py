@@ -6,7 +6,7 @@ from itertools import combinations, product
 from types import SimpleNamespace
 
 from raftmq.node.io_interfaces import LeaderNotice
-from raftmq.server.observe.catching_up import DOWN_AFTER_S, CatchUp
+from raftmq.server.observe.catching_up import DOWN_AFTER_S, ReplicaCatchUpTracker
 
 NODES = (1, 2, 3)
 PARTITION = SimpleNamespace(group=1, replicas=[SimpleNamespace(node=node) for node in NODES])
@@ -16,7 +16,7 @@ SETS = [found for size in (1, 2, 3) for found in combinations(NODES, size)]
 
 def behind(me, metadata, orders, down=(), catch_up=None):
     notices = {group: LeaderNotice(group, 1, 1, in_sync) for group, in_sync in enumerate((metadata, orders))}
-    return (catch_up or CatchUp()).count_out_of_sync(
+    return (catch_up or ReplicaCatchUpTracker()).count_out_of_sync(
         me, IMAGE, NODES, notices, lambda node: DOWN_AFTER_S * (node in down)
     )
 
@@ -34,7 +34,7 @@ def test_no_node_is_unready_merely_because_another_is_down():
 
 
 def test_leaderless_partition_fails_readiness_only_until_the_node_first_catches_up():
-    catch_up = CatchUp()
+    catch_up = ReplicaCatchUpTracker()
     assert behind(3, NODES, (), catch_up=catch_up) == 1
     assert behind(3, NODES, NODES, catch_up=catch_up) == 0
     assert behind(3, NODES, (), catch_up=catch_up) == 0

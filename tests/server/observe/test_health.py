@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.node.io_interfaces import DiskLevel
+from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.server.observe.health import SYNC_TIMEOUT_S, NodeState, live, ready
 
 WELL = NodeState(disk_open=True, formed=True, replicas_open=True, controller=2, serving=True)
@@ -17,8 +17,8 @@ def reasons(state: NodeState) -> list[str]:
 
 
 def test_healthy_node_passes_liveness_and_readiness_and_lists_each_check_as_ok() -> None:
-    assert live(WELL).is_well
-    assert ready(WELL).is_well
+    assert live(WELL).is_healthy
+    assert ready(WELL).is_healthy
     assert str(ready(WELL)) == (
         "[+] process: runs\n[+] disk: open\n[+] cluster: formed\n[+] replicas: open\n[+] controller: led by node 2\n"
         "[+] writes: completing normally\n[+] room: enough free disk space\n[+] clients: served\nok\n"
@@ -26,7 +26,7 @@ def test_healthy_node_passes_liveness_and_readiness_and_lists_each_check_as_ok()
 
 
 def test_starting_node_lists_every_reason_that_it_is_not_ready() -> None:
-    assert live(NodeState()).is_well
+    assert live(NodeState()).is_healthy
     assert reasons(NodeState()) == [
         "disk: not open yet",
         "cluster: not in a cluster yet",
@@ -64,8 +64,8 @@ def test_node_that_is_starting_stopping_leaderless_or_stalled_is_live_but_not_re
     state: NodeState, reason: str
 ) -> None:
     assert reasons(state) == [reason]
-    assert not ready(state).is_well
-    assert live(state).is_well
+    assert not ready(state).is_healthy
+    assert live(state).is_healthy
     assert str(ready(state)).endswith("\nnot ok\n")
 
 
@@ -79,17 +79,17 @@ def test_readiness_lists_halted_replicas_with_advice() -> None:
 
 
 def test_node_stays_ready_while_a_slow_disk_sync_is_within_the_sync_timeout() -> None:
-    assert ready(replace(WELL, busy_s=SYNC_TIMEOUT_S)).is_well
+    assert ready(replace(WELL, busy_s=SYNC_TIMEOUT_S)).is_healthy
 
 
 def test_node_with_a_failed_disk_is_neither_live_nor_ready() -> None:
     failed = replace(WELL, failure="a sync failed: Input/output error")
-    assert not live(failed).is_well
+    assert not live(failed).is_healthy
     assert reasons(failed) == ["process: a sync failed: Input/output error"]
 
 
 def test_full_disk_is_reported_but_keeps_the_node_ready() -> None:
-    for level in (DiskLevel.LOW, DiskLevel.FULL):
+    for level in (DiskSpaceLevel.LOW, DiskSpaceLevel.FULL):
         verdict = ready(replace(WELL, disk=level))
-        assert verdict.is_well
+        assert verdict.is_healthy
         assert "[+] room: enough" not in str(verdict)

@@ -15,7 +15,7 @@ from prometheus_client.metrics_core import Metric as Family
 
 from raftmq.common.histogram import Histogram
 from raftmq.server.observe import metrics
-from raftmq.server.observe.exposition import render
+from raftmq.server.observe.exposition import render_metrics
 from raftmq.server.observe.metrics import CATALOGUE, Kind, Metric, Readings
 from tests.support.observe.scraping import families
 
@@ -99,13 +99,13 @@ def test_metrics_text_matches_the_prometheus_client_library() -> None:
             if metric.kind is Kind.HISTOGRAM:
                 histogram = Histogram((0.1, 1))
                 histogram.add(0.5)
-                readings.put(metric, histogram.spread(), *labels)
+                readings.put(metric, histogram.snapshot(), *labels)
                 family.add_metric([*map(str, labels)], [("0.1", 0), ("1", 1), ("+Inf", 1)], 0.5)
             else:
                 readings.put(metric, value, *labels)
                 family.add_metric([*map(str, labels)], value)
     collector: Any = SimpleNamespace(collect=lambda: expected)
-    assert render(readings) == generate_latest(collector)
+    assert render_metrics(readings) == generate_latest(collector)
 
 
 def test_prometheus_parser_reads_counters_gauges_and_histograms() -> None:
@@ -116,7 +116,7 @@ def test_prometheus_parser_reads_counters_gauges_and_histograms() -> None:
     readings.put(metrics.CALLS, 3, "/raftmq.v1.Broker/Produce", "OK")
     readings.put(metrics.CALLS, 1, 'with "quotes"\nand more', "NO_LEADER")
     readings.put(metrics.NODE_READY, True)
-    readings.put(metrics.STORAGE_SYNC, distribution.spread())
+    readings.put(metrics.STORAGE_SYNC, distribution.snapshot())
     found = parsed(readings)
     assert [(s.name, dict(s.labels), s.value) for s in found["raftmq_calls"].samples] == [
         ("raftmq_calls_total", {"method": "/raftmq.v1.Broker/Produce", "reason": "OK"}, 3),
@@ -137,7 +137,7 @@ def test_metrics_render_in_declaration_order_and_omit_those_without_a_value() ->
     readings = Readings()
     for metric in reversed(CATALOGUE):
         if metric.kind is Kind.HISTOGRAM:
-            readings.put(metric, Histogram().spread(), *metric.labels)
+            readings.put(metric, Histogram().snapshot(), *metric.labels)
         elif metric is not metrics.NODE_READY:
             readings.put(metric, 1, *metric.labels)
     names = [family.name + ("_total" if family.type == "counter" else "") for family in families(readings)]

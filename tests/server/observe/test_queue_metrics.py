@@ -15,7 +15,7 @@ from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueCounts, QueueSettings
 from raftmq.common.ids import GroupId, LeaseId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.invariants import check_numbers
+from raftmq.core.partition.queues.invariants import check_state_counts
 from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
@@ -23,7 +23,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import queue_metrics
 from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.monotonic_counters import Outcomes, Sum
+from raftmq.server.observe.monotonic_counters import MessageOutcomeCounters, ReplicaCounterTotal
 from raftmq.testing.sim import Cluster
 from tests.core.partition.queues.build import Partition
 from tests.support.observe.scraping import families
@@ -36,7 +36,7 @@ Told = Counter[tuple[str, ...]]
 """Values by the name without its prefix, and the labels behind topic and group."""
 
 
-OUTCOMES: WeakKeyDictionary[NodeCore, Outcomes] = WeakKeyDictionary()
+OUTCOMES: WeakKeyDictionary[NodeCore, MessageOutcomeCounters] = WeakKeyDictionary()
 """As each process keeps them."""
 
 
@@ -49,7 +49,7 @@ def metric_sums(cluster: Cluster) -> Told:
     sums: Told = Counter()
     for node_core in assemblies(cluster):
         readings = Readings()
-        queue_metrics.collect(readings, node_core, OUTCOMES.setdefault(node_core, Outcomes()))
+        queue_metrics.collect(readings, node_core, OUTCOMES.setdefault(node_core, MessageOutcomeCounters()))
         for family in families(readings):
             for sample in family.samples:
                 labels = [sample.labels[name] for name in sample.labels if name not in ("topic", "group")]
@@ -148,7 +148,7 @@ def test_ack_counter_does_not_double_count_after_a_leader_change(cluster: Cluste
 def test_counter_metric_summed_over_replicas_never_drops_when_one_is_removed_or_reset() -> None:
     one = GroupId(1)
     two = GroupId(2)
-    total = Sum()
+    total = ReplicaCounterTotal()
     readings: list[dict[GroupId, int]] = [{one: 3, two: 1}, {one: 4}, {one: 4, two: 0}, {one: 1, two: 2}, {}]
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]
 
@@ -264,9 +264,9 @@ def test_queue_invariant_check_does_not_iterate_over_records_or_leases(
     for kind, methods in ((OffsetSet, ("runs", "__iter__", "pages")), (Leases, ("__iter__",))):
         for method in methods:
             monkeypatch.setattr(kind, method, walked)
-    monkeypatch.setattr(Lease, "open_offsets", walked)
-    check_numbers(group)
-    levels = queue_metrics.levels_of(group, 0, 0)
+    monkeypatch.setattr(Lease, "in_flight_offsets", walked)
+    check_state_counts(group)
+    levels = queue_metrics.read_gauges(group, 0, 0)
     found = {state: count for state, count in zip(queue_metrics.STATES, levels, strict=False) if count}
     assert found == {key: count for key, count in (("ready", 1_000_000 - leases), ("leased", leases)) if count}
     assert levels.offsets == 1_000_000

@@ -25,7 +25,7 @@ ADMIN = Caller.user("admin")
 @pytest.fixture
 def guarded(node: Node) -> Node:
     """A node that allows only what its access rules allow, except to the user admin."""
-    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+    node.calls.set_admission_policy(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
     return node
 
 

@@ -14,7 +14,7 @@ from raftmq.testing.chaos.shim import Shim
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if reason := shim.why_missing():
+    if reason := shim.why_cannot_build():
         pytest.skip(reason)
     return shim.build(tmp_path_factory.mktemp("shim"))
 

@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._consume.membership import CoordinatorClient
 from raftmq.client._net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import (
@@ -18,7 +18,7 @@ from raftmq.errors import (
 LOST = Unavailable("the connection broke", outcome=Outcome.UNKNOWN)
 
 
-class ScriptedCalls(CoordinatorCalls):
+class ScriptedCalls(CoordinatorClient):
     """Returns the scripted responses in order, and repeats the last. An event in the script is awaited first."""
 
     def __init__(self, *answers: Any) -> None:

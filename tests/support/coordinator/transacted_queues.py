@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.monotonic_counters import Outcomes
+from raftmq.server.observe.monotonic_counters import MessageOutcomeCounters
 from raftmq.server.observe.queue_metrics import collect
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.coordinator.transactions import Cluster
@@ -39,7 +39,7 @@ class Queues(Cluster):
         """Return the number of messages in any state and the total number, from the metrics of partition 0's leader."""
         group = self.image(self.leader()).topics["orders"].partitions[0].group
         readings = Readings()
-        collect(readings, self.node_core(self.leader(group)), Outcomes())
+        collect(readings, self.node_core(self.leader(group)), MessageOutcomeCounters())
         found = {family.name: sum(sample.value for sample in family.samples) for family in families(readings)}
         return found["raftmq_queue_records"], found["raftmq_queue_offsets"]
 

@@ -24,7 +24,9 @@ def configuration(directory: Path, processes: int, hosts: int = 3) -> ClusterCon
         while True:
             (first,) = free_ports(1)
             block = set(range(first, first + PROCESSES_MAX))
-            if not block & taken and not any(process_lookup.bind_problem(Address("127.0.0.1", port)) for port in block):
+            if not block & taken and not any(
+                process_lookup.bind_failure_reason(Address("127.0.0.1", port)) for port in block
+            ):
                 taken.update(block)
                 return first
 

@@ -8,7 +8,7 @@ from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.metadata import events
 from raftmq.core.metadata.events import Event
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 
 
 def entry(index: int, kind: EntryKind, happened: list[Event] | None = None, **overrides: Any) -> LogEntry:
@@ -24,4 +24,4 @@ def entry(index: int, kind: EntryKind, happened: list[Event] | None = None, **ov
         "wall_ms": 1000 * index,
         "inline": events.encode(happened or []),
     }
-    return seal(**fields | overrides)
+    return build_entry(**fields | overrides)

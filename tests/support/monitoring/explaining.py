@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftmq.health.assessment import Snapshot
+from raftmq.health.assessment import ClusterSnapshot
 from raftmq.health.merge_reports import Survey
 from raftmq.health.types import (
     ClusterDescription,
@@ -30,7 +30,7 @@ def nodes(**changes: object) -> tuple[ClusterNodeDescription, ...]:
 def snapshot(
     *silent: int, topic: TopicDescription = TOPIC, heard: bool = False, restraints: tuple[Restraint, ...] = (),
     **changes: object,
-) -> Snapshot:  # fmt: skip
+) -> ClusterSnapshot:  # fmt: skip
     """Return a snapshot of three nodes, in which those in `silent` do not respond and `changes` apply to node 2."""
     cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,))
     up = [node for node in (1, 2, 3) if node not in silent]
@@ -41,4 +41,4 @@ def snapshot(
         for node in up
     }  # fmt: skip
     survey = Survey(views, dict.fromkeys(silent, "no answer"), dict.fromkeys(up, ()) | dict.fromkeys(silent))
-    return Snapshot(cluster, survey.replicas, {}, survey)
+    return ClusterSnapshot(cluster, survey.replicas, {}, survey)

@@ -8,7 +8,7 @@ from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.partition import commands
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.log_entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.log_entry import CHAIN_START, LogEntry, build_entry
 from raftmq.v1 import types_pb2
 
 
@@ -37,7 +37,7 @@ class LogBuilder:
             "wall_ms": self.wall,
             "inline": b"",
         }
-        entry = seal(**fields | overrides)
+        entry = build_entry(**fields | overrides)
         self.offset = entry.next_offset
         return entry
 

@@ -4,28 +4,44 @@ from __future__ import annotations
 
 from raftmq.common.ids import LeaseId, Offset, QueueId
 from raftmq.core.partition.queues.commands import (
-    Cancel,
+    CancelScheduled,
     Configure,
     DeliveryOptions,
     Enqueue,
     Extend,
     Grant,
-    Hold,
+    HoldRecordCopy,
+    MarkDeadLettersRouted,
     QueueOp,
     Redrive,
     Remove,
     Resume,
-    Routed,
     Seek,
     Settle,
     SettleKind,
 )
-from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import Ordering, QueueRetention, QueueSettings, RetriesExhaustedAction
 
 GROUP = QueueId(5)
 SECRET = bytes(range(16))
 SETTINGS = QueueSettings(
-    3, Ordering.KEY, 20, 4, AtEnd.DROP, 1, 150, 9, 10, False, 50, True, QueueRetention.ALL_GROUPS, 8, 6, 70, 2
+    3,
+    Ordering.KEY,
+    20,
+    4,
+    RetriesExhaustedAction.DROP,
+    1,
+    150,
+    9,
+    10,
+    False,
+    50,
+    True,
+    QueueRetention.ALL_GROUPS,
+    8,
+    6,
+    70,
+    2,
 )
 OPS: list[QueueOp] = [
     Configure(GROUP, SETTINGS, Offset(9)),
@@ -40,8 +56,8 @@ OPS: list[QueueOp] = [
     Seek(GROUP, Offset(8)),
     Resume(GROUP),
     Redrive(GROUP, (1, 2)),
-    Routed(GROUP, (1, 2), True),
-    Routed(GROUP, (3,), False),
-    Cancel(GROUP, Offset(8)),
-    Hold(Offset(8), b"record"),
+    MarkDeadLettersRouted(GROUP, (1, 2), True),
+    MarkDeadLettersRouted(GROUP, (3,), False),
+    CancelScheduled(GROUP, Offset(8)),
+    HoldRecordCopy(Offset(8), b"record"),
 ]

@@ -6,7 +6,7 @@ from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_marker
+from raftmq.core.records.batch import CheckedBatch, as_transactional, check_batch, make_batch, transaction_marker
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
@@ -19,7 +19,7 @@ TILL = ProducerId(8)
 def record_of(producer: ProducerId, epoch: int, message_id: str = "") -> CheckedBatch:
     """Return the batch that the broker builds from one plain record in a transaction."""
     plain = check_batch(make_batch([types_pb2.Record(value=b"v")], message_id=message_id), max_batch_bytes=2**20)
-    return in_transaction(plain, types_pb2.Transaction(producer_id=producer, producer_epoch=epoch))
+    return as_transactional(plain, types_pb2.Transaction(producer_id=producer, producer_epoch=epoch))
 
 
 def numbered(producer: ProducerId, epoch: int, sequence: int) -> CheckedBatch:
@@ -57,5 +57,5 @@ class Partition(LogBuilder):
     def seen(self) -> list[int]:
         """Return the offsets that are now visible to consumers."""
         stable = self.machine.last_stable_offset
-        is_seen = BatchFilter(self.machine.transactions.aborted_in(Offset(0), stable)).is_seen
+        is_seen = BatchFilter(self.machine.transactions.aborted_in(Offset(0), stable)).is_stored_batch_visible
         return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row)]

@@ -25,7 +25,7 @@ from pamqp.commands import Basic, Queue
 
 from raftmq.errors import RaftmqError
 from raftmq.settings import QueueSettings
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.protocols.amqp.client import Closed, Message
 from tests.protocols.sqs.speaker import Refused, redrive
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
@@ -307,11 +307,11 @@ class Scenario:
                 sim.network.on_process_paused(process)
             else:
                 for other in set(NODES) - {node.number}:
-                    sim.network.cut(node.number, other, Cut.DROP)
-                    sim.network.cut(other, node.number, Cut.DROP)
+                    sim.network.cut(node.number, other, CutMode.DROP)
+                    sim.network.cut(other, node.number, CutMode.DROP)
             self.history.events[fault] += 1
             await asyncio.sleep(self._rng.uniform(2, 5))
-            sim.start_again(node)
+            sim.restart_if_stopped(node)
             process.resume()
             sim.network.heal_all()
 

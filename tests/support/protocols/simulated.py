@@ -91,7 +91,7 @@ class FrontEndCluster:
         return self.sim.finish(self.process, work, limit_s)
 
     def grpc(self):
-        return self.sim.client_in(self.process, "grpc")
+        return self.sim.create_client_in_process(self.process, "grpc")
 
     @asynccontextmanager
     async def _connected(self, node: int, port_name: str) -> AsyncIterator[Streams]:

@@ -7,13 +7,13 @@ from random import Random
 from raftmq.common.ids import NodeId, Offset, ProducerId, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
-from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
-from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.batch import as_transactional, check_batch, decode_records, make_batch
+from raftmq.core.records.compacted_segment import SegmentSummary
 from raftmq.errors import RaftmqError
 from raftmq.node.partition.compaction.segment import read_records
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
 from raftmq.node.partition.leader.transactions import TransactionEnd
-from raftmq.node.replica.tiers.stored_segment import read_segment
+from raftmq.node.replica.tiers.stored_segment import read_segment_summary
 from raftmq.v1 import types_pb2
 from tests.support.replica.world import GROUP, World
 
@@ -51,7 +51,7 @@ class Table:
         batch = make_batch([types_pb2.Record(key=key, value=value or None) for key, value in records])
         transaction = types_pb2.Transaction(producer_id=PRODUCER, producer_epoch=self.epoch)
         enlistment = leadership.enlistments.begin(PRODUCER)
-        checked = in_transaction(check_batch(batch, max_batch_bytes=1 << 20), transaction)
+        checked = as_transactional(check_batch(batch, max_batch_bytes=1 << 20), transaction)
         request = AppendRequest(checked, Acks.QUORUM, TopicLimits(2, 1 << 20), enlistment=enlistment)
         append = PendingAppend(request, now, Tick(now + 5_000), answers.append)
         leadership.append(append, now, self.world.time.wall_ms())
@@ -78,7 +78,9 @@ class Table:
         while offset < group.machine.next_offset:
             part = read_records(store, group.generation, Offset(offset), group.machine.next_offset, 2_000, Term(1))
             assert isinstance(group.machine, PartitionMachine)
-            is_seen = BatchFilter(group.machine.transactions.aborted_in(Offset(0), part.next_offset)).is_seen
+            is_seen = BatchFilter(
+                group.machine.transactions.aborted_in(Offset(0), part.next_offset)
+            ).is_stored_batch_visible
             for row in part.batches:
                 if not is_seen(row):
                     continue
@@ -91,14 +93,14 @@ class Table:
             offset = part.next_offset
         return found
 
-    def check(self, number: int) -> SegmentRow | None:
+    def check(self, number: int) -> SegmentSummary | None:
         """Check that a node serves each record at its offset, and the latest value per key.
 
         Returns its compacted segment.
         """
         group = self.world.group(number)
         store = self.world.nodes[NodeId(number)].store
-        held = read_segment(store, group.generation)
+        held = read_segment_summary(store, group.generation)
         before, deletions = (held.before, held.deletions_before) if held is not None else (Offset(0), Offset(0))
         newest = {key: offset for offset, (key, _) in sorted(self.written.items()) if offset < before}
         assert self.read(number) == {

@@ -62,7 +62,7 @@ class Partition(Nodes):
             self.nodes[other].speed.hung = hung
 
     def watches(self, number: int) -> int:
-        return len(self.node_core(number).replicas.barriers._watches.get(GROUP, {}))
+        return len(self.node_core(number).replicas.barriers._offset_watches.get(GROUP, {}))
 
     def delete_topic(self) -> None:
         controller = self.leader()

@@ -11,11 +11,11 @@ from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.deduplication_ids import named_batch
+from raftmq.core.records.deduplication_ids import build_batch_with_ids
 from raftmq.node.io_interfaces import SnapshotPart
 from raftmq.node.partition.leader.append import Ack
 from raftmq.node.partition.leader.transactions import TransactionEnd
-from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import types_pb2
 from tests.support.partition.transactions import SHOP, record_of
@@ -56,7 +56,7 @@ class LargeState(Queue):
 
     def send_ids(self, numbers: range) -> Ack:
         ids = [f"id-{number}" for number in numbers]
-        batch = named_batch([types_pb2.Record(value=one.encode()) for one in ids], ids, 1 << 20)
+        batch = build_batch_with_ids([types_pb2.Record(value=one.encode()) for one in ids], ids, 1 << 20)
         return self.do(self.lead, append(self.host(self.lead), GROUP, batch))
 
     def park_ids(self, count: int) -> None:
@@ -121,7 +121,7 @@ class LargeState(Queue):
     def back_up(self, number: int) -> list[SnapshotPart]:
         """Read the partition's state as a backup does."""
         node_core = self.node_core(number)
-        copies = LogCopies(node_core.replicas, node_core.local_partitions.reader, 1 << 40)
+        copies = BackupReader(node_core.replicas, node_core.local_partitions.reader, 1 << 40)
 
         async def read() -> list[SnapshotPart]:
             return [part async for part in copies.state(GROUP, LogIndex(0))]

@@ -65,7 +65,9 @@ class Queue(Partition):
                 raise DataLoss(f"offset {offset} fails its checksum")
             return [row for row in await read(offset, max_bytes) if row.base_offset not in offsets]
 
-        self.node_core(self.lead).queues.driver(GROUP).records = Records(damaged, records._held, records._cache)
+        self.node_core(self.lead).queues.driver(GROUP).records = Records(
+            damaged, records._read_held_record, records._cache
+        )
 
     def limit(self, size: int) -> None:
         for number in self.nodes:

@@ -26,7 +26,7 @@ from raftmq.node.io_interfaces import (
     StorageError,
 )
 from raftmq.node.partition.application import BrokerApplication
-from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.node.partition.compaction.segment import make_slice
 from raftmq.node.partition.compaction.steps import begin_step
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
@@ -39,8 +39,8 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
-from raftmq.node.replica.tiers.compaction_state import Slice
-from raftmq.node.replica.tiers.stored_segment import read_part
+from raftmq.node.replica.tiers.compaction_state import CompactionSlice
+from raftmq.node.replica.tiers.stored_segment import read_compacted_records
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 
@@ -146,7 +146,7 @@ class World:
             for n in range(1, nodes + 1)
         }
         self._retention = Retention()
-        self._compaction: dict[GroupId, Compaction] = {}
+        self._compaction: dict[GroupId, CompactionSettings] = {}
         self.fetches: list[SnapshotFetch] = []
         self.parts_taken = 0
         self.slow_disk: dict[NodeId, int] = {}
@@ -210,7 +210,7 @@ class World:
         for node in self.nodes.values():
             node.maintenance.apply_settings({GROUP: retention}, {}, self._compaction)
 
-    def compact(self, compaction: Compaction) -> None:
+    def compact(self, compaction: CompactionSettings) -> None:
         """Turn on log compaction for the group."""
         self._compaction = {GROUP: compaction}
         self.retain(self._retention)
@@ -313,7 +313,7 @@ class World:
                 return
             self._at(self.rng.randint(0, 5), node, lambda: end(made))
 
-        def end(made: Slice) -> None:
+        def end(made: CompactionSlice) -> None:
             self.slices += 1
             if replica.compaction_state.offer(made):
                 node.replicas.touch(replica.id)
@@ -361,7 +361,7 @@ class World:
         yield cut.head
         offset = Offset(0)
         while cut.has_segment and (
-            records := read_part(source.store, cut.generation, offset, self.part_bytes)
+            records := read_compacted_records(source.store, cut.generation, offset, self.part_bytes)
         ):  # fmt: skip
             offset = Offset(records[-1][0] + 1)
             yield SnapshotSegment(records)
@@ -486,7 +486,7 @@ class World:
     def equal(self) -> bool:
         """Every replica that is up holds the same log, applied to its end."""
         ends = {
-            (group.end_chain, group.node.last_index, group.machine.applied_index, group.machine.next_offset)
+            (group.end_chain_hash, group.node.last_index, group.machine.applied_index, group.machine.next_offset)
             for group in (self.group(n) for n, node in self.nodes.items() if node.up)
         }
         return len(ends) == 1 and all(end[1] == end[2] for end in ends)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
-from raftmq.cli.commands.mirror import _compare
+from raftmq.cli.commands.mirror import _wait_for_comparison
 from raftmq.cli.saved_records import FileArchive
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
@@ -55,7 +55,9 @@ class MirrorProcess:
 
     async def _run(self, process) -> None:
         while True:
-            source, standby = (site.sim.client_in(process, "mirror") for site in (self._source, self._standby))
+            source, standby = (
+                site.sim.create_client_in_process(process, "mirror") for site in (self._source, self._standby)
+            )
             try:
                 async with source, standby:
                     return await Mirror(RaftmqSource(source), standby, self._options, self.warnings.setdefault).run()
@@ -112,7 +114,7 @@ class Scenario:
         """Fail back as ``raftmq mirror failback`` does, and mirror in the other direction."""
         async with old.grpc() as client, current.grpc() as new:
             failback = Failback(RaftmqSource(new), client, FileArchive(saved))
-            plan = await failback.plan(MirrorOptions(["*"]).selects)
+            plan = await failback.plan(MirrorOptions(["*"]).is_topic_selected)
             assert not plan.refused
             for prepared in await failback.prepare(plan.topics):
                 self.events["failed back in full" if prepared.full_copy_reason else "failed back in place"] += 1
@@ -127,7 +129,7 @@ class Scenario:
         await asyncio.sleep(SETTLE_S)
         await _until_due_messages_are_routed(source)
         async with standby.grpc() as client:
-            verdict = await _compare(client, ["*"], ["all"], PROMOTE_WAIT_S)
+            verdict = await _wait_for_comparison(client, ["*"], ["all"], PROMOTE_WAIT_S)
             assert verdict.confirmation.is_confirmed, f"seed {self._seed}: the mirror is stuck: {list(mirror.warnings)}"
             for topic in verdict.confirmation.topics:
                 await Destination(client).promote(topic.topic, topic.topic_id)
@@ -151,7 +153,7 @@ class Scenario:
                 node.kill()
                 node.store.crash()
                 await asyncio.sleep(self._rng.uniform(0, 2))
-                site.sim.start_again(node)
+                site.sim.restart_if_stopped(node)
 
 
 async def _until_due_messages_are_routed(site: Site) -> None:

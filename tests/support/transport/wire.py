@@ -8,7 +8,7 @@ from hyperframe import frame as frames
 
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.http2_connection import PREFACE, Pings
+from raftmq.node.transport.wire.http2_connection import PREFACE, KeepaliveSettings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection
 from raftmq.node.transport.wire.outbound import OutboundConnection
 
@@ -64,7 +64,7 @@ def echoing() -> Wire:
     )
 
 
-def dialled(pings=Pings(60, 2)) -> Wire:  # noqa: B008
+def dialled(pings=KeepaliveSettings(60, 2)) -> Wire:  # noqa: B008
     wire = Wire(OutboundConnection("x", pings))
     wire.connection.data_received(frames.SettingsFrame(0).serialize())
     return wire

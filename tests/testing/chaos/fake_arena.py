@@ -19,9 +19,9 @@ from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.experiment import ClusterPlan
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults import proxy_probe
-from raftmq.testing.chaos.node_faults import Frames
+from raftmq.testing.chaos.node_faults import NodeFaultControls
 from raftmq.testing.chaos.proxies import Toxic
-from raftmq.testing.chaos.raft_roles import Roles
+from raftmq.testing.chaos.raft_roles import RoleTracker
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
 
@@ -213,15 +213,15 @@ async def arena(
                 folder=folder,
                 topology=built,
                 processes=processes,
-                launcher=topology.Launcher(folder / "launch", "/bin/false"),
+                launcher=topology.LaunchScript(folder / "launch", "/bin/false"),
                 observer=observer,
-                roles=Roles(processes, observer),
+                roles=RoleTracker(processes, observer),
                 admin=cast(Any, Idle(done)),
                 proxies=cast(Any, IdleProxies(dict.fromkeys(built.routes, port), done)) if proxied else None,
                 shims={
                     node: Shim(folder / "no.so", folder / f"{node}.cells", keeps_synced=True) for node in built.nodes
                 },
-                frames={node: Frames(folder / f"{node}.frames", create=True) for node in built.nodes},
+                frames={node: NodeFaultControls(folder / f"{node}.frames", create=True) for node in built.nodes},
                 means=Capabilities() if proxied else Capabilities(why_no_proxies="no proxies", why_no_disks="no root"),
                 rng=random.Random(1),
                 python="/bin/false",

@@ -11,8 +11,8 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, parse
-from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.verdict import Level, Verdict
+from raftmq.testing.chaos.live_view import ProgressView
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict
 from raftmq.testing.history.history import History
 
 ATTEMPTS = 3
@@ -42,7 +42,7 @@ async def run(plan: Experiment, folder: Path, previous_release: Path | None = No
     for attempt in range(1, ATTEMPTS + 1):
         place = folder / f"run{attempt}"
         settings = Settings(place, 1, sys.executable, LocalCluster, previous_release=previous_release)
-        verdict, events = await engine.run(plan, settings, View(Console(stderr=True), plan.name))
-        if verdict.level is not Level.INVALID:
+        verdict, events = await engine.run(plan, settings, ProgressView(Console(stderr=True), plan.name))
+        if verdict.level is not RunOutcome.INVALID:
             break
     return place, verdict, events

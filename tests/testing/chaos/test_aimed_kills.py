@@ -19,7 +19,7 @@ import yaml
 
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.testing.chaos import proxies, topology
-from raftmq.testing.chaos.application.client_calls import Span
+from raftmq.testing.chaos.application.client_calls import MessageSpan
 from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.application.sessions import ClientSocket
 from raftmq.testing.chaos.application.traced_node import Tracer
@@ -28,7 +28,7 @@ from raftmq.testing.chaos.experiment import Experiment, parse
 from raftmq.testing.chaos.faults.application import KillAtMomentFault
 from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.proxies import Proxies
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.cluster_launcher import HOST, free_ports
 from tests.testing.chaos import short_runs
 
@@ -72,8 +72,8 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
             yield Scene(files, tracers[0], tracers[1], pid, *clients)
 
 
-def message_7(topic: str = "orders", group: str = "billing") -> list[Span]:
-    return [Span(topic, 0, 7, 8, group=group)]
+def message_7(topic: str = "orders", group: str = "billing") -> list[MessageSpan]:
+    return [MessageSpan(topic, 0, 7, 8, group=group)]
 
 
 async def test_chaos_trigger_stops_a_consumer_only_once_and_only_on_the_configured_event_topic_and_group(
@@ -99,12 +99,12 @@ async def test_chaos_kill_trigger_ignores_a_non_target_consumer_in_the_same_grou
 
 
 async def test_chaos_kill_trigger_ignores_an_offset_commit_that_covers_no_new_record(scene: Scene) -> None:
-    scene.second.observe(scene.bystander, "delivered", [Span("orders", 0, 0, 20)])
-    scene.second.observe(scene.worker, "delivered", [Span("orders", 0, 8, 20)])
-    scene.second.observe(scene.worker, "committed", [Span("orders", 1, 4, 5, group="billing")])
-    scene.second.observe(scene.worker, "delivered", [Span("orders", 1, 0, 5)])
+    scene.second.observe(scene.bystander, "delivered", [MessageSpan("orders", 0, 0, 20)])
+    scene.second.observe(scene.worker, "delivered", [MessageSpan("orders", 0, 8, 20)])
+    scene.second.observe(scene.worker, "committed", [MessageSpan("orders", 1, 4, 5, group="billing")])
+    scene.second.observe(scene.worker, "delivered", [MessageSpan("orders", 1, 0, 5)])
     scene.files.arm(Trigger("acknowledging", None, [scene.pid]))
-    start, repeat, advance = (Span("orders", *at, group="billing") for at in ((0, 7, 8), (1, 4, 5), (0, 8, 9)))
+    start, repeat, advance = (MessageSpan("orders", *at, group="billing") for at in ((0, 7, 8), (1, 4, 5), (0, 8, 9)))
     assert scene.first.observe(scene.worker, "committed", [start, repeat]) is None
     assert scene.first.observe(scene.worker, "committed", [advance]) is not None
 
@@ -213,7 +213,7 @@ async def test_chaos_kill_on_receive_or_ack_hits_the_targeted_consumer_and_not_a
     kills = [{"process": "worker", "when": moment} for moment in ("acknowledging", "acknowledged", "received")]
     plan = beside_a_bystander(protocol, *kills, *[{"manner": "cut", "at": 2.5}] * is_proxied)
     folder, verdict, _ = await short_runs.run(plan, tmp_path)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     calls = [fault["evidence"]["call"] for fault in verdict.faults if "call" in fault["evidence"]]
     assert [call["process"] for call in calls] == ["worker.1"] * 3
     # The worker's own output is independent of the nodes' attribution.
@@ -243,5 +243,5 @@ async def test_chaos_run_is_invalid_if_the_killed_command_has_detached_its_worke
         for pid in (tmp_path / "pids").read_text().split():
             with suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
-    assert verdict.level is Level.INVALID
+    assert verdict.level is RunOutcome.INVALID
     assert "a process outside the application" in verdict.reasons[0]

@@ -19,9 +19,9 @@ from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentE
 from raftmq.testing.chaos.faults.base import poll_until
 from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.report import page, summary
-from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
 from raftmq.testing.history.history import History
-from raftmq.testing.history.jsonl_recorder import Recorder, from_events
+from raftmq.testing.history.jsonl_recorder import Recorder, history_from_events
 from raftmq.testing.history.properties import all_checks
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.support.chaos.verdict import FIRED
@@ -64,7 +64,7 @@ def recorded(*more: Event, resumes_at: int = 5) -> History:
         process(60, "checked", "check", status=0),
         *more,
     ]
-    return from_events(sorted(events, key=lambda event: event["t"]))
+    return history_from_events(sorted(events, key=lambda event: event["t"]))
 
 
 def verdict(events: History) -> Verdict:
@@ -73,7 +73,7 @@ def verdict(events: History) -> Verdict:
 
 def test_chaos_run_passes_if_the_users_application_resumes_processing_after_the_fault() -> None:
     found = verdict(recorded())
-    assert (found.level, found.reasons) == (Level.PASS, ())
+    assert (found.level, found.reasons) == (RunOutcome.PASS, ())
     assert found.figures["application"]["queue tasks"]["resumed_after_s"] == [2.0]
     assert 0 < found.figures["application"]["queue tasks"]["unobserved_s"] <= 2.0
 
@@ -99,7 +99,7 @@ def test_chaos_run_fails_if_the_users_application_crashes_leaves_messages_or_fai
     event: Event, reason: str
 ) -> None:
     found = verdict(recorded(event))
-    assert found.level is Level.FAIL
+    assert found.level is RunOutcome.FAIL
     assert [one[: len(reason)] for one in found.reasons] == [reason]
 
 
@@ -114,21 +114,23 @@ def test_chaos_run_is_invalid_if_the_application_is_idle_after_the_faults() -> N
         {"t": 21 * SECOND, "f": "fault", "type": "heal", "fault": 1},
     ]
     found = verdict(recorded(*late_fault, progress(22, 6, 0), progress(22, 6, 0, "group audit")))
-    assert found.level is Level.INVALID
+    assert found.level is RunOutcome.INVALID
     assert "an empty backlog proves nothing" in " ".join(found.reasons)
 
 
 def test_chaos_run_is_invalid_if_the_users_application_only_dead_letters_its_messages() -> None:
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
-    assert found.level is Level.INVALID
+    assert found.level is RunOutcome.INVALID
     assert re.search(r"the application processed only .* messages of queue tasks,", " ".join(found.reasons))
     wait, sentence = (one for one in summary.describe_statistics(found.figures) if "queue tasks" in one)
     assert found.figures["waits"][0]["purpose"] in wait
     assert ("9 dead letters" in sentence, "3 reported failures" in sentence) == (True, True)
 
 
-@pytest.mark.parametrize(("hits", "level"), [(2, Level.INVALID), (3, Level.PASS)])
-def test_chaos_run_is_invalid_if_a_repeating_fault_fires_fewer_times_than_required(hits: int, level: Level) -> None:
+@pytest.mark.parametrize(("hits", "level"), [(2, RunOutcome.INVALID), (3, RunOutcome.PASS)])
+def test_chaos_run_is_invalid_if_a_repeating_fault_fires_fewer_times_than_required(
+    hits: int, level: RunOutcome
+) -> None:
     kills = "faults: [{fault: application, when: received, repeat: {end: 9, lasts: [1, 1], pause: [1, 1], hits: 3}}]"
     assert judge(parse(TEXT + kills, source="x"), recorded(), [FIRED | {"repeat_of": 0}] * hits).level is level
 
@@ -136,12 +138,14 @@ def test_chaos_run_is_invalid_if_a_repeating_fault_fires_fewer_times_than_requir
 def test_summary_prints_brackets_in_application_output_literally() -> None:
     console = Console(width=300)
     with console.capture() as captured:
-        console.print(summary._properties(verdict(recorded(process(61, "checked", status=1, output=["[/tmp/x] [a]"])))))
+        console.print(
+            summary._properties_table(verdict(recorded(process(61, "checked", status=1, output=["[/tmp/x] [a]"]))))
+        )
     assert "[/tmp/x] [a]" in captured.get()
 
 
 def test_chaos_run_is_invalid_if_the_final_counts_are_unreadable() -> None:
-    assert verdict(recorded({"t": 59 * SECOND, "f": "drained", "complete": False})).level is Level.INVALID
+    assert verdict(recorded({"t": 59 * SECOND, "f": "drained", "complete": False})).level is RunOutcome.INVALID
 
 
 def test_report_interleaves_application_output_with_the_faults(tmp_path: Path) -> None:
@@ -187,7 +191,7 @@ def test_chaos_run_connects_the_users_application_to_every_protocol_listener_thr
     built = topology.build(ClusterPlan(), tmp_path, proxied=True, for_applications=True)
     variables = built.client_environment
     names = {"clients": "BOOTSTRAP", "kafka": "KAFKA_BOOTSTRAP", "amqp": "AMQP_URLS", "sqs": "SQS_ENDPOINTS"}
-    assert built.with_protocols(["clients-2"]) == [f"{protocol}-2" for protocol in names]
+    assert built.with_all_protocol_proxies(["clients-2"]) == [f"{protocol}-2" for protocol in names]
     for protocol, name in names.items():
         assert f":{built.routes[f'{protocol}-2'][0]}" in variables[f"RAFTMQ_{name}"]
     assert built.config.nodes[1].advertised_kafka_port == built.routes["kafka-2"][0]
@@ -248,10 +252,10 @@ async def test_chaos_run_restarts_a_crashed_application_process_only_if_restart_
 
 @pytest.mark.slow
 @pytest.mark.integration
-@pytest.mark.parametrize(("version", "level"), [("naive", Level.FAIL), ("idempotent", Level.PASS)])
+@pytest.mark.parametrize(("version", "level"), [("naive", RunOutcome.FAIL), ("idempotent", RunOutcome.PASS)])
 async def test_chaos_run_fails_the_example_app_that_bills_twice_and_passes_the_idempotent_one(
-    tmp_path: Path, version: str, level: Level
+    tmp_path: Path, version: str, level: RunOutcome
 ) -> None:
     _, found, _ = await short_runs.run(load(EXAMPLES / f"orders-{version}.yml"), tmp_path)
     assert found.level is level, found.reasons
-    assert bool(re.search("was billed [2-9] times", " ".join(found.reasons))) is (level is Level.FAIL)
+    assert bool(re.search("was billed [2-9] times", " ".join(found.reasons))) is (level is RunOutcome.FAIL)

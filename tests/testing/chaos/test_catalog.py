@@ -18,14 +18,14 @@ README = Path(__file__).parents[3] / "chaos/README.md"
 
 def test_chaos_readme_lists_every_shipped_experiment_under_its_category() -> None:
     rows = re.findall(r"(?m)^- \*\*(.+?):\*\*(.*(?:\n  .*)*)", README.read_text().partition("## The experiments")[2])
-    shipped = catalog.by_kind(experiment.load(path) for path in sorted(README.parent.glob("*.yml")))
+    shipped = catalog.group_by_kind(experiment.load(path) for path in sorted(README.parent.glob("*.yml")))
     expected = {kind: sorted(one.name for one in members) for kind, members in shipped.items()}
     assert {kind: sorted(re.findall(r"`(.+?)`", names)) for kind, names in rows} == expected
 
 
 def test_chaos_readme_shows_run_commands_for_exactly_the_five_starter_experiments() -> None:
     assert re.findall(r"(?m)^raftmq chaos run ([\w-]+)", README.read_text()) == list(catalog.FIRST)
-    assert set(catalog.FIRST) <= set(experiment.available())
+    assert set(catalog.FIRST) <= set(experiment.available_experiments())
 
 
 def test_chaos_list_shows_five_starter_experiments_first_and_prints_markup_literally(

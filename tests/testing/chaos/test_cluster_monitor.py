@@ -32,7 +32,7 @@ async def test_chaos_monitor_identifies_a_partition_leader_that_takes_two_second
     client = cast(Any, SimpleNamespace(cluster=SimpleNamespace(list_replicas=list_replicas)))
     watcher = cluster_monitor.Observer({N1: 0}, client, Recorder(tmp_path / "history"), lambda _: 1)
     monkeypatch.setattr(cluster_monitor, "ASK_EVERY_S", 0)
-    monkeypatch.setattr(watcher, "write_metadata", write_metadata)
+    monkeypatch.setattr(watcher, "record_metadata", write_metadata)
     watcher.start()
     seen = [await leaders.get() for _ in range(3)]
     await watcher.stop()

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from raftmq.cli.main import build
-from raftmq.testing.chaos.experiment import find, load, parse
+from raftmq.testing.chaos.experiment import find_experiment_file, load, parse
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
 from tests.support.chaos.verdict import write_run_directory
 from tests.testing.history.events import final, good
@@ -89,7 +89,7 @@ def test_makefile_chaos_target_lists_only_experiments_that_exist() -> None:
     text = Path("Makefile").read_text().partition("CHAOS ?= ")[2].partition("\n\n")[0]
     names = text.replace("\\\n", " ").split()
     assert len(names) >= 19
-    assert [name for name in names if not find(name).exists()] == []
+    assert [name for name in names if not find_experiment_file(name).exists()] == []
 
 
 @pytest.mark.parametrize("command", [["run"], ["check"], []])

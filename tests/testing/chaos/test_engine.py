@@ -24,13 +24,13 @@ from raftmq.cli.main import build
 from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
-from raftmq.testing.chaos.experiment import Occurrence, parse
+from raftmq.testing.chaos.experiment import FaultOccurrence, parse
 from raftmq.testing.chaos.fault_scheduler import CALM_S, FaultScheduler
 from raftmq.testing.chaos.fault_schema import Kill
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.report import page
-from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
+from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, RunOutcome, Verdict, judge_folder
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.load.tasks import run_in_background
 from tests.testing.chaos import fake_arena
@@ -66,7 +66,7 @@ def broken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 async def run(folder: Path) -> Verdict:
-    view = View(Console(file=io.StringIO()), "x")
+    view = ProgressView(Console(file=io.StringIO()), "x")
     verdict, events = await engine.run(PLAN, Settings(folder, 1, "python", LocalCluster), view)
     page.write(folder / REPORT_FILE, PLAN, verdict, events, seed=1)
     return verdict
@@ -75,7 +75,7 @@ async def run(folder: Path) -> Verdict:
 async def test_aborted_chaos_run_is_invalid_and_still_gets_a_report(broken: None, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     verdict = await run(folder)
-    assert verdict.level is Level.INVALID
+    assert verdict.level is RunOutcome.INVALID
     assert verdict.reasons == ("the run was aborted: NotReady: no controller",)
     assert json.loads((folder / VERDICT_FILE).read_text())["level"] == "INVALID"
     assert "the run was aborted: NotReady: no controller" in (folder / REPORT_FILE).read_text()
@@ -107,7 +107,7 @@ async def test_interrupted_chaos_run_is_judged_invalid(
     with pytest.raises(asyncio.CancelledError):
         await running
     verdict, _ = judge_folder(tmp_path / "run")
-    assert (verdict.level, verdict.reasons) == (Level.INVALID, ("the run was interrupted",))
+    assert (verdict.level, verdict.reasons) == (RunOutcome.INVALID, ("the run was interrupted",))
 
 
 async def test_failed_cleanup_after_a_chaos_run_makes_the_verdict_invalid_and_is_given_as_a_reason(
@@ -119,7 +119,7 @@ async def test_failed_cleanup_after_a_chaos_run_makes_the_verdict_invalid_and_is
 
     monkeypatch.setattr(engine, "_mount_disks", mount)
     verdict = await run(tmp_path / "run")
-    assert verdict.level is Level.INVALID
+    assert verdict.level is RunOutcome.INVALID
     assert verdict.reasons[1].startswith("cleanup after the run failed: FileNotFoundError")
 
 
@@ -131,7 +131,7 @@ async def test_exception_in_a_history_checker_makes_the_chaos_verdict_invalid(
 
     monkeypatch.setattr(engine, "judge", wrong)
     verdict = await run(tmp_path / "run")
-    assert verdict.level is Level.INVALID
+    assert verdict.level is RunOutcome.INVALID
     assert verdict.reasons == ("the history could not be checked: ZeroDivisionError: a check with a bug",)
 
 
@@ -153,8 +153,8 @@ async def test_chaos_faults_run_concurrently_unless_the_experiment_sets_one_at_a
     )
     async with fake_arena.arena(tmp_path) as (arena, done):
         arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
-        occurrence = Occurrence(0, 0, Kill(fault="kill", at=0, target=1))
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
+        occurrence = FaultOccurrence(0, 0, Kill(fault="kill", at=0, target=1))
         began = asyncio.get_running_loop().time()
         await asyncio.gather(*(run._run_occurrence(occurrence, began) for _ in range(2)))
     assert [step.split()[0] for step in done[:3]] == order.split()
@@ -167,13 +167,13 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"
     plan = parse(f"name: x\nshows: y\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]", source="x")
     async with fake_arena.arena(tmp_path) as (arena, _):
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
 
         async def run_fault(*_: object) -> None:
             run.log.append({"repeat_of": 0, "fired": outcomes[len(run.log)]})
 
         run._run_fault = run_fault  # type: ignore[method-assign]
-        await run._repeat_until_hit()
+        await run._repeat_missed_faults()
     assert len(run.log) == runs
 
 
@@ -194,7 +194,7 @@ async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_grow
     run._run_fault = run_fault
     monkeypatch.setattr(asyncio, "sleep", sleep)
     for _ in range(10):
-        await run._run_occurrence(Occurrence(0, 0, plan.faults[0]), began=0)
+        await run._run_occurrence(FaultOccurrence(0, 0, plan.faults[0]), began=0)
     gaps = [after["injected_s"] - before["healed_s"] for before, after in pairwise(run.log)]
     assert gaps == [CALM_S if number in paused else 1 for number in range(1, 10)]
 
@@ -212,8 +212,10 @@ async def test_node_that_stops_for_a_full_disk_after_the_fault_is_restarted(tmp_
     plan = parse("name: x\nshows: y\nfaults: [{fault: disk-full, at: 1}]", source="x")
     (log := tmp_path / "log").write_text(f"a write failed: {os.strerror(error)}\n")
     processes = SimpleNamespace(nodes=[1], exit_status=lambda _: status, log_file=lambda _: log, start=mock.AsyncMock())
-    run = engine._Run(plan, None, SimpleNamespace(processes=processes), None, SimpleNamespace(active=active), [])
-    async with run_in_background(run._supervisors()):
+    run = engine._ExperimentRun(
+        plan, None, SimpleNamespace(processes=processes), None, SimpleNamespace(active=active), []
+    )
+    async with run_in_background(run._node_restart_loops()):
         await asyncio.sleep(0)
     assert processes.start.await_count == restarts
 
@@ -228,10 +230,10 @@ async def test_run_names_a_fault_that_waits_long_for_its_moment(tmp_path, monkey
         while waits and not notes:  # noqa: ASYNC110  the note comes from a timer
             await asyncio.sleep(0)
 
-    monkeypatch.setattr("raftmq.testing.chaos.faults.base.Fault.wait_until_due", wait_until_due)
+    monkeypatch.setattr("raftmq.testing.chaos.faults.base.Fault.wait_for_target", wait_until_due)
     async with fake_arena.arena(tmp_path) as (arena, _):
-        view = View(Console(quiet=True), "x")
-        view.note = notes.append
+        view = ProgressView(Console(quiet=True), "x")
+        view.show_event = notes.append
         await FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), view, [])._run_fault(plan.faults[0], 0)
     assert len(notes) == 2 + waits  # the others report the injection and the healing
 
@@ -241,9 +243,11 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
     text = f"name: x\nshows: y\none_at_a_time: true\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]"
     plan = parse(text, source="x")
     async with fake_arena.arena(tmp_path) as (arena, _):
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
         for _attempt in range(2):
-            await run._run_occurrence(Occurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60)
+            await run._run_occurrence(
+                FaultOccurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60
+            )
     (entry,) = run.log
     assert entry["began_late_s"] >= 60
 
@@ -253,5 +257,7 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
 async def test_run_says_before_its_load_if_it_is_too_short_to_check_growth(tmp_path, duration, warns):
     plan = PLAN.model_copy(update={"also": ("growth",), "duration": duration})
     notes = io.StringIO()
-    await engine.run(plan, Settings(tmp_path / "run", 1, "python", LocalCluster), View(Console(file=notes), "x"))
+    await engine.run(
+        plan, Settings(tmp_path / "run", 1, "python", LocalCluster), ProgressView(Console(file=notes), "x")
+    )
     assert ("growth" in notes.getvalue()) is warns

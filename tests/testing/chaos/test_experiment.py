@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.config import parse as config_of
 from raftmq.testing.chaos import experiment, topology
-from raftmq.testing.chaos.experiment import Experiment, ExperimentError, parse, schedule
+from raftmq.testing.chaos.experiment import Experiment, ExperimentError, parse, schedule_faults
 from raftmq.testing.chaos.fault_schema import Cut
 from raftmq.testing.chaos.faults import network
 
@@ -24,7 +24,7 @@ def test_every_shipped_experiment_loads_and_schedules_faults(path: Path) -> None
     found = experiment.load(path)
     assert found.name == path.stem
     assert found.faults
-    assert schedule(found.faults, found.duration, seed=1)
+    assert schedule_faults(found.faults, found.duration, seed=1)
 
 
 @pytest.mark.parametrize(
@@ -123,17 +123,19 @@ def test_malformed_or_empty_experiment_yaml_is_rejected(text: str) -> None:
 
 def test_unknown_experiment_error_lists_the_available_ones() -> None:
     with pytest.raises(ExperimentError, match="kill-leader"):
-        experiment.find("no-such")
+        experiment.find_experiment_file("no-such")
 
 
 def test_experiments_are_found_from_any_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert set(experiment.available()) == {path.stem for path in SHIPPED}
+    assert set(experiment.available_experiments()) == {path.stem for path in SHIPPED}
     (tmp_path / "chaos").mkdir()
     for name in ("kill-leader", "mine"):
         (tmp_path / "chaos" / f"{name}.yml").write_text(MINIMAL)
-    assert experiment.find("kill-leader") == Path("chaos/kill-leader.yml"), "one of this directory comes first"
-    assert set(experiment.available()) == {"mine", *(path.stem for path in SHIPPED)}
+    assert experiment.find_experiment_file("kill-leader") == Path("chaos/kill-leader.yml"), (
+        "one of this directory comes first"
+    )
+    assert set(experiment.available_experiments()) == {"mine", *(path.stem for path in SHIPPED)}
 
 
 REPEATED = "faults: [{fault: kill, repeat: {begin: 2, end: 28, lasts: [1, 2], pause: [0.5, 1]}}]"
@@ -141,13 +143,13 @@ REPEATED = "faults: [{fault: kill, repeat: {begin: 2, end: 28, lasts: [1, 2], pa
 
 def test_random_fault_schedule_depends_only_on_the_seed() -> None:
     plan = parse(MINIMAL + REPEATED, source="x.yml")
-    assert schedule(plan.faults, 30, seed=7) == schedule(plan.faults, 30, seed=7)
-    assert schedule(plan.faults, 30, seed=7) != schedule(plan.faults, 30, seed=8)
+    assert schedule_faults(plan.faults, 30, seed=7) == schedule_faults(plan.faults, 30, seed=7)
+    assert schedule_faults(plan.faults, 30, seed=7) != schedule_faults(plan.faults, 30, seed=8)
 
 
 def test_random_fault_schedule_stays_within_its_ranges() -> None:
     plan = parse(MINIMAL + REPEATED, source="x.yml")
-    times = schedule(plan.faults, 30, seed=3)
+    times = schedule_faults(plan.faults, 30, seed=3)
     assert times[0].begin == 2
     assert len(times) >= 9
     for one, following in pairwise(times):
@@ -157,7 +159,7 @@ def test_random_fault_schedule_stays_within_its_ranges() -> None:
 
 def test_chaos_fault_schedule_cuts_a_fault_short_at_the_end_of_the_workload() -> None:
     plan = parse(MINIMAL + "faults: [{fault: kill, at: 28, lasts: 10}]", source="x.yml")
-    assert [(one.begin, one.end) for one in schedule(plan.faults, plan.duration, seed=1)] == [(28, 30)]
+    assert [(one.begin, one.end) for one in schedule_faults(plan.faults, plan.duration, seed=1)] == [(28, 30)]
 
 
 def test_shipped_experiments_round_trip_through_json() -> None:
@@ -189,7 +191,7 @@ def test_each_network_partition_shape_blocks_a_link_at_its_minimum_cluster_size(
     for shape in ("isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"):
         plan = Cut.model_validate({"fault": "cut", "shape": shape, "at": 1})
         fewest = plan.fewest_nodes(3)
-        assert network.directions(plan, 1, range(2, fewest + 1))
+        assert network.blocked_proxy_directions(plan, 1, range(2, fewest + 1))
 
 
 CONFIG = """

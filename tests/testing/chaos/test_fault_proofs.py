@@ -103,9 +103,9 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the effects that bypass the fake run context, and shorten the waits for them."""
     monkeypatch.setattr(disk_mounts, "cut_power", lambda directory: None)
     monkeypatch.setattr(disk_mounts, "restore_power", lambda directory: None)
-    monkeypatch.setattr(disk, "_damage", lambda path, what: {})
-    monkeypatch.setattr(disk, "_flip_any", lambda directory, rng: "")
-    monkeypatch.setattr(packet_filter, "_apply", lambda script: None)
+    monkeypatch.setattr(disk, "_damage_file", lambda path, what: {})
+    monkeypatch.setattr(disk, "_flip_bit_in_random_file", lambda directory, rng: "")
+    monkeypatch.setattr(packet_filter, "_run_nft_script", lambda script: None)
     monkeypatch.setattr(packet_filter, "count_packets", lambda table: {"seen": 9, "dropped": 0})
     monkeypatch.setattr(shutil, "rmtree", lambda directory: None)
     for module, name in (
@@ -205,12 +205,12 @@ async def test_chaos_crash_fault_is_rejected_if_another_crash_is_already_armed_o
 def test_chaos_check_deems_a_node_behind_retention_only_if_all_partitions_were_trimmed_past_its_log(
     starts: dict[int, int], outlived: bool
 ) -> None:
-    assert cluster._is_outlived({0: 5, 3: 8}, starts) is outlived
+    assert cluster._is_behind_log_start({0: 5, 3: 8}, starts) is outlived
 
 
 def test_every_chaos_fault_type_has_a_test_for_the_case_that_it_has_no_effect() -> None:
     every = {
-        crash_points.DieAtWriteFault,
+        crash_points.CrashAtRaftWriteFault,
         *faults._CLASSES.values(),
         *faults._WITHOUT_PROXIES.values(),
         *faults._WITHOUT_DISKS.values(),

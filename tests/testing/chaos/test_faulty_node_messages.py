@@ -18,7 +18,7 @@ from raftmq.node.transport import peer_rpc_client as calls
 from raftmq.node.transport.server import PeerServer
 from raftmq.testing.chaos import faulty_node
 from raftmq.testing.chaos.faulty_node import FaultyReceiver
-from raftmq.testing.chaos.node_faults import Count, Frames, Order
+from raftmq.testing.chaos.node_faults import FaultCounterCell, NodeFaultControls, Order
 from tests.node.transport.nodes import dial_directly
 
 
@@ -48,8 +48,8 @@ def frame(number: int) -> Frame:
 
 
 @pytest.fixture
-def cells(tmp_path: Path) -> Frames:
-    return Frames(tmp_path / "cells", create=True)
+def cells(tmp_path: Path) -> NodeFaultControls:
+    return NodeFaultControls(tmp_path / "cells", create=True)
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def heard() -> RecordingReceiver:
 
 
 @pytest.fixture
-def layer(cells: Frames, heard: RecordingReceiver) -> FaultyReceiver:
+def layer(cells: NodeFaultControls, heard: RecordingReceiver) -> FaultyReceiver:
     return FaultyReceiver(heard, cells, random.Random(1))
 
 
@@ -76,13 +76,13 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
 
 
 def test_peer_fault_injector_passes_frames_through_when_no_fault_is_set(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     for number in range(5):
         layer.on_frame(peer(2), frame(number))
     assert heard.numbers == [0, 1, 2, 3, 4]
-    assert cells[Count.ARRIVED] == 5
-    assert not any(cells[count] for count in Count if count is not Count.ARRIVED)
+    assert cells[FaultCounterCell.ARRIVED] == 5
+    assert not any(cells[count] for count in FaultCounterCell if count is not FaultCounterCell.ARRIVED)
 
 
 def test_peer_fault_injector_passes_on_peer_connected_and_peer_lost_events(
@@ -94,7 +94,7 @@ def test_peer_fault_injector_passes_on_peer_connected_and_peer_lost_events(
 
 
 def test_fault_injector_drops_peer_frames_only_from_the_blocked_node_until_unblocked(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     cells.mark(Order.DROP_FROM, [2], True)
     layer.on_frame(peer(2), frame(1))
@@ -102,11 +102,11 @@ def test_fault_injector_drops_peer_frames_only_from_the_blocked_node_until_unblo
     cells.mark(Order.DROP_FROM, [2], False)
     layer.on_frame(peer(2), frame(3))
     assert heard.numbers == [2, 3]
-    assert cells[Count.DROPPED] == 1
+    assert cells[FaultCounterCell.DROPPED] == 1
 
 
 async def test_peer_fault_injector_delivers_held_frames_in_order_once_released(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     cells.mark(Order.HOLD_FROM, [2, 3], True)
     layer.on_frame(peer(2), frame(1))
@@ -119,11 +119,11 @@ async def test_peer_fault_injector_delivers_held_frames_in_order_once_released(
     cells.mark(Order.HOLD_FROM, [3], False)
     await until(heard, 3)
     assert heard.numbers == [1, 3, 2]
-    assert cells[Count.HELD] == 3
+    assert cells[FaultCounterCell.HELD] == 3
 
 
 async def test_peer_fault_injector_keeps_delayed_frames_in_order(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     cells[Order.DELAY_MS] = 5
     cells.mark(Order.DELAY_FROM, [2], True)
@@ -132,22 +132,22 @@ async def test_peer_fault_injector_keeps_delayed_frames_in_order(
     assert heard.numbers == []
     await until(heard, 10)
     assert heard.numbers == list(range(10))
-    assert cells[Count.DELAYED] == 10
+    assert cells[FaultCounterCell.DELAYED] == 10
 
 
 async def test_peer_fault_injector_delivers_each_frame_twice_when_set_to_duplicate(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     cells[Order.DUPLICATE] = 1000
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
     await until(heard, 20)
     assert sorted(heard.numbers) == sorted(2 * list(range(10)))
-    assert cells[Count.DUPLICATED] == 10
+    assert cells[FaultCounterCell.DUPLICATED] == 10
 
 
 async def test_peer_fault_injector_reorders_frames_without_losing_any(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     cells[Order.REORDER] = 500
     for number in range(40):
@@ -155,11 +155,11 @@ async def test_peer_fault_injector_reorders_frames_without_losing_any(
     await until(heard, 40)
     assert heard.numbers != list(range(40))
     assert sorted(heard.numbers) == list(range(40))
-    assert 0 < cells[Count.REORDERED] < 40
+    assert 0 < cells[FaultCounterCell.REORDERED] < 40
 
 
 async def test_peer_fault_injector_delivers_an_old_frame_again_when_set_to_replay(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
@@ -167,20 +167,20 @@ async def test_peer_fault_injector_delivers_an_old_frame_again_when_set_to_repla
     layer.on_frame(peer(3), frame(10))
     await until(heard, 12)
     assert heard.numbers[11] < 10
-    assert cells[Count.REPLAYED] == 1
+    assert cells[FaultCounterCell.REPLAYED] == 1
 
 
 async def test_peer_fault_injector_does_not_replay_frames_from_before_a_peer_restart(
-    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: NodeFaultControls
 ) -> None:
     layer.on_frame(peer(2, boot=1), frame(0))
     cells[Order.REPLAY] = 1000
     layer.on_frame(peer(2, boot=2), frame(1))
-    assert cells[Count.REPLAYED] == 0
+    assert cells[FaultCounterCell.REPLAYED] == 0
 
 
 async def test_peer_fault_injector_leaves_rpcs_unanswered_when_dropping_requests_or_responses(
-    layer: FaultyReceiver, cells: Frames
+    layer: FaultyReceiver, cells: NodeFaultControls
 ) -> None:
     asked: list[int] = []
 
@@ -201,12 +201,12 @@ async def test_peer_fault_injector_leaves_rpcs_unanswered_when_dropping_requests
     calls = [await call(node) for node in (1, 2, 3)]
     assert [task.done() for task in calls] == [True, False, False]
     assert asked == [1, 3]
-    assert cells[Count.CALLS] == 2
+    assert cells[FaultCounterCell.CALLS] == 2
     await end(*calls)
 
 
 def test_installing_the_peer_fault_injector_wraps_the_peer_servers_receiver_and_rpc_handlers(
-    cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
+    cells: NodeFaultControls, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[Any] = []
     monkeypatch.setattr(PeerServer, "__init__", lambda _self, *arguments: given.extend(arguments))
@@ -231,7 +231,7 @@ def test_installing_the_peer_fault_injector_wraps_the_peer_servers_receiver_and_
 class Listener:
     """A real peer listener inside the fault layer, which records its requests."""
 
-    def __init__(self, cells: Frames, heard: RecordingReceiver) -> None:
+    def __init__(self, cells: NodeFaultControls, heard: RecordingReceiver) -> None:
         self.asked: list[int] = []
         self.more = asyncio.Event()
         self._server = PeerServer("127.0.0.1:0", peer(1), "c", heard, self._forward, self._identify, self._snapshot)
@@ -267,7 +267,9 @@ class Listener:
 
 
 @pytest.fixture
-async def listener(cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
+async def listener(
+    cells: NodeFaultControls, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Listener]:
     for name in ("__init__", "_fetch_snapshot"):
         monkeypatch.setattr(PeerServer, name, getattr(PeerServer, name))
     faulty_node.install(cells, random.Random(1))
@@ -275,16 +277,16 @@ async def listener(cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.
         yield listener
 
 
-async def lost(cells: Frames, count: int) -> None:
+async def lost(cells: NodeFaultControls, count: int) -> None:
     """Wait until `count` calls have been dropped."""
     async with asyncio.timeout(60):
-        while cells[Count.CALLS] < count:  # noqa: ASYNC110  the layer tells nobody
+        while cells[FaultCounterCell.CALLS] < count:  # noqa: ASYNC110  the layer tells nobody
             await asyncio.sleep(0.001)
 
 
 @pytest.mark.parametrize("order", [Order.DROP_FROM, Order.HOLD_FROM])
 async def test_fault_injector_drops_node_identity_and_snapshot_requests_from_a_blocked_peer(
-    listener: Listener, cells: Frames, order: Order
+    listener: Listener, cells: NodeFaultControls, order: Order
 ) -> None:
     cells.mark(order, [2], True)
     waiting = [asyncio.ensure_future(listener.identify(2)), asyncio.ensure_future(anext(listener.fetch(2)))]
@@ -297,7 +299,7 @@ async def test_fault_injector_drops_node_identity_and_snapshot_requests_from_a_b
 
 
 async def test_peer_fault_injector_set_to_drop_responses_runs_the_rpc_handler_but_sends_no_reply(
-    listener: Listener, cells: Frames
+    listener: Listener, cells: NodeFaultControls
 ) -> None:
     cells.mark(Order.MUTE_TO, [2], True)
     waiting = [asyncio.ensure_future(listener.identify(2)), asyncio.ensure_future(anext(listener.fetch(2)))]
@@ -307,7 +309,7 @@ async def test_peer_fault_injector_set_to_drop_responses_runs_the_rpc_handler_bu
     await end(*waiting)
 
 
-async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, cells: Frames) -> None:
+async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, cells: NodeFaultControls) -> None:
     async with aclosing(listener.fetch(2)) as parts:
         assert isinstance(await anext(parts), SnapshotEnd)
         cells.mark(Order.MUTE_TO, [2], True)
@@ -319,10 +321,10 @@ async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, ce
 
 
 async def test_fault_injector_passes_node_identity_and_snapshot_requests_through_when_no_fault_is_set(
-    listener: Listener, cells: Frames
+    listener: Listener, cells: NodeFaultControls
 ) -> None:
     listener.more.set()
     assert await listener.identify(2) == "c"
     async with aclosing(listener.fetch(2)) as parts:
         assert len([part async for part in parts]) == 2
-    assert cells[Count.CALLS] == 0
+    assert cells[FaultCounterCell.CALLS] == 0

@@ -16,8 +16,8 @@ from raftmq.core.raft.types import HardState, Membership
 from raftmq.node.io_interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
 from raftmq.node.replica import replica
 from raftmq.node.storage.rocksdb_store import RocksStore
-from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
-from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write
+from raftmq.testing.chaos.faulty_node import CrashInjector, find_group_with_write
+from raftmq.testing.chaos.node_faults import FaultCounterCell, NodeFaultControls, Order, Write
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
 
@@ -63,8 +63,8 @@ BATCHES: list[tuple[str, Sequence[WriteOp], set[Write]]] = [
 def test_crash_injector_detects_the_kinds_of_raft_writes_in_a_storage_batch(
     ops: Sequence[WriteOp], brings: set[Write]
 ) -> None:
-    assert {write for write in Write if group_of(write, ops, [OLD]) is not None} == brings
-    assert all(group_of(write, ops, [OLD]) == GROUP for write in brings)
+    assert {write for write in Write if find_group_with_write(write, ops, [OLD]) is not None} == brings
+    assert all(find_group_with_write(write, ops, [OLD]) == GROUP for write in brings)
 
 
 class Died(Exception):
@@ -76,14 +76,14 @@ def end() -> None:
 
 
 @pytest.fixture
-def cells(tmp_path: Path) -> Frames:
-    return Frames(tmp_path / "cells", create=True)
+def cells(tmp_path: Path) -> NodeFaultControls:
+    return NodeFaultControls(tmp_path / "cells", create=True)
 
 
 class Node:
     """A store inside the crash injector."""
 
-    def __init__(self, cells: Frames) -> None:
+    def __init__(self, cells: NodeFaultControls) -> None:
         self.store = MemoryStore(node=NODE, store_id=StoreId(7))
         self.store.write([PutReplica(OLD)])
         self.synced = 0
@@ -112,11 +112,11 @@ def voted(term: int) -> PutReplica:
     return put_row(term=term)
 
 
-def test_crash_injector_does_nothing_when_no_crash_point_is_set(cells: Frames) -> None:
+def test_crash_injector_does_nothing_when_no_crash_point_is_set(cells: NodeFaultControls) -> None:
     node = Node(cells)
     node.write(voted(2), applied())
     node.sync()
-    assert (node.term, node.synced, cells[Count.DIED]) == (2, 1, 0)
+    assert (node.term, node.synced, cells[FaultCounterCell.DIED]) == (2, 1, 0)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_crash_injector_does_nothing_when_no_crash_point_is_set(cells: Frames) -
     [(Order.DIE_BEFORE_WRITE, 2, 1), (Order.DIE_BEFORE_SYNC, 3, 1), (Order.DIE_AFTER_SYNC, 3, 2)],
 )
 def test_crash_injector_crashes_before_write_before_sync_or_after_sync_of_the_nth_vote(
-    cells: Frames, order: Order, term: int, synced: int
+    cells: NodeFaultControls, order: Order, term: int, synced: int
 ) -> None:
     node = Node(cells)
     cells[order], cells[Order.WRITE] = 2, Write.HARD_STATE
@@ -133,23 +133,23 @@ def test_crash_injector_crashes_before_write_before_sync_or_after_sync_of_the_nt
     with pytest.raises(Died):
         node.vote(3)
     assert (node.term, node.synced) == (term, synced)
-    assert (cells[Count.DIED], cells[Count.DIED_GROUP]) == (1, GROUP)
+    assert (cells[FaultCounterCell.DIED], cells[FaultCounterCell.DIED_GROUP]) == (1, GROUP)
     assert cells[order] == 0, "its next process lives"
 
 
-def test_crash_point_kills_a_real_process_between_a_vote_and_its_sync(cells: Frames, tmp_path: Path) -> None:
+def test_crash_point_kills_a_real_process_between_a_vote_and_its_sync(cells: NodeFaultControls, tmp_path: Path) -> None:
     cells[Order.DIE_BEFORE_SYNC], cells[Order.WRITE] = 1, Write.HARD_STATE
     code = (
         "from pathlib import Path\nfrom raftmq.testing.chaos import faulty_node\n"
         "from raftmq.testing.chaos.node_faults import SharedCounters\n"
         "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocksdb_store import RocksStore\n"
-        f"faulty_node.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
+        f"faulty_node.install_crash_injector(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
         f"store = RocksStore({str(tmp_path / 'data')!r}, node=NODE)\nstore.write([put_row()])\nstore.sync()\n"
         "print('alive', flush=True)\nstore.write([put_row(term=2)])\nprint('too late', flush=True)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, "alive\n"), done.stderr
-    assert cells[Count.DIED] == 1
+    assert cells[FaultCounterCell.DIED] == 1
     store = RocksStore(tmp_path / "data", node=NODE)
     assert [one.hard_state.term for one in store.replicas()] == [2], "the kernel still had it"
     store.close()

@@ -38,7 +38,7 @@ async def test_chaos_final_replica_read_retries_at_a_later_offset_if_retention_m
     monkeypatch.setattr(final_readback, "AGAIN_S", 0)
     async with fake_arena.arena(tmp_path) as (arena, _):
         arena.admin = cast(Any, SimpleNamespace(list_offsets=list_offsets))
-        assert await final_readback._read_copy(arena, fake_arena.N1, TOPIC, bounds(50)) is not None
+        assert await final_readback._read_replica_checksums(arena, fake_arena.N1, TOPIC, bounds(50)) is not None
     assert asked == [100, 300]
 
 
@@ -68,7 +68,7 @@ async def test_chaos_run_waits_for_consumers_past_the_timeout_only_while_the_bac
     async def time_out_after_one_attempt(is_done: Any, _seconds: float) -> bool:
         return bool(await is_done())
 
-    monkeypatch.setattr(final_readback, "_wait", time_out_after_one_attempt)
+    monkeypatch.setattr(final_readback, "_poll_until", time_out_after_one_attempt)
     monkeypatch.setattr(final_readback, "AGAIN_S", 0)
-    await final_readback._wait_while_shrinking(backlog)
+    await final_readback._wait_while_backlog_shrinks(backlog)
     assert remaining == left

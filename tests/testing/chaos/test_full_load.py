@@ -14,15 +14,15 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError, Produce, parse
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.chaos.workload_processes import LoadProcess, Workloads
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.chaos.workloads.produce_consume import ProducerLoop
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
 from raftmq.testing.history.history import FAR
-from raftmq.testing.history.jsonl_recorder import Recorder, from_events
-from raftmq.testing.load.processes import LoadError, Signals
+from raftmq.testing.history.jsonl_recorder import Recorder, history_from_events
+from raftmq.testing.load.processes import ControlChannel, LoadError
 from tests.testing.chaos import short_runs
 from tests.testing.history.events import client, final, history, poll, run, send
 
@@ -77,7 +77,7 @@ async def test_chaos_producer_waits_for_a_stuck_partition_only_while_measuring_f
 
     sent = [0, 0]
     tries = 0
-    load = Load("", "records", 2, Recorder(tmp_path / "history.jsonl"), measured_rate=pace)
+    load = LoadContext("", "records", 2, Recorder(tmp_path / "history.jsonl"), measured_rate=pace)
     producer = ProducerLoop(Produce(workload="produce", rate="max", batch=2), load, "producer")
     async for count in producer._batches_due():
         for _ in range(count):
@@ -93,14 +93,16 @@ async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous
 ) -> None:
     monkeypatch.setattr("raftmq.testing.chaos.workloads.runner.WARM_UP_S", 0)
     monkeypatch.setattr(WorkloadRunner, "_measure_once", AsyncMock(side_effect=[(24, 0.1), (0, 0.1), (500, 0.2)]))
-    load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"), measured_rate=MeasuredRate(0.5, capacity=560))
+    load = LoadContext(
+        "", "records", 1, Recorder(tmp_path / "history.jsonl"), measured_rate=MeasuredRate(0.5, capacity=560)
+    )
     assert await WorkloadRunner(load).measure() == 500
 
 
 def test_chaos_history_lookup_table_stays_small_when_the_produced_values_are_sparse_integers() -> None:
-    events = from_events(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
-    assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
-    assert sum(map(len, events.row_of.values())) == 7
+    events = history_from_events(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
+    assert [events.find_send_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
+    assert sum(map(len, events.send_rows_by_value.values())) == 7
 
 
 def test_chaos_background_load_topic_is_checked_for_lost_writes_but_not_for_delivery() -> None:
@@ -121,11 +123,11 @@ async def process_id(_runner: WorkloadRunner) -> int:
 @pytest.mark.integration
 async def test_killed_chaos_load_generator_process_raises_an_error_with_its_exit_code(tmp_path: Path) -> None:
     history_file = tmp_path / "history.jsonl"
-    workloads = Workloads(producing("rate: 1"), 1, Load("", "records", 1, Recorder(history_file)), history_file)
+    workloads = Workloads(producing("rate: 1"), 1, LoadContext("", "records", 1, Recorder(history_file)), history_file)
     try:
         await workloads.add("idle", 0, print)
         await workloads._processes[0][0].ready()
-        own, other = await workloads.run_in_each(process_id)
+        own, other = await workloads.run_in_each_process(process_id)
         assert own == os.getpid() != other
         os.kill(other, signal.SIGKILL)
         with pytest.raises(LoadError, match="-9"):
@@ -135,7 +137,7 @@ async def test_killed_chaos_load_generator_process_raises_an_error_with_its_exit
 
 
 class IgnoresCancellation:
-    async def run(self, signals: Signals) -> None:
+    async def run(self, signals: ControlChannel) -> None:
         with suppress(asyncio.CancelledError):
             await signals.serve(None)
         while True:
@@ -174,7 +176,7 @@ faults:
 bounds: {leader_s: 60, acknowledged_s: 60, latency_s: 60}
 """
     _, verdict, events = await short_runs.run(parse(text, source="overload.yml"), tmp_path)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     assert verdict.figures["elections"]["load/0"] >= 1
     assert verdict.figures["rates"]["workloads[0] (produce)"]["capacities"][0] > 0
     assert verdict.figures["read_at_the_end"] >= verdict.figures["acknowledged"]

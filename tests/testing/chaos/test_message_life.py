@@ -20,8 +20,8 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.application.triggers import EventKind, MessageEvent
 from raftmq.testing.chaos.experiment import ClusterPlan, ExperimentError, parse
 from raftmq.testing.chaos.fault_schema import Moment
-from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import Recorder, from_events
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import Recorder, history_from_events
 from tests.support.chaos.verdict import FIRED
 
 TEXT = """
@@ -92,7 +92,7 @@ def test_chaos_failure_report_ranks_a_delivered_but_uncommitted_record_as_the_to
         MessageEvent(1, "delivered", "orders", 0, 0, 3),
         MessageEvent(2, "committed", "orders", 0, 1, 2, fired="acknowledged"),
     ]
-    assert message_life.likely_affected(events, []) == [Position("orders", 0, 2), Position("orders", 0, 1)]
+    assert message_life.likely_affected_messages(events, []) == [Position("orders", 0, 2), Position("orders", 0, 1)]
 
 
 def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict:
@@ -107,14 +107,17 @@ def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict
         {"t": (1 + after_s) * SECOND, "done": 16, "backlog": 0, **counts},
         {"t": (1 + after_s) * SECOND, "f": "consumers", "source": "group audit", "processes": [member]},
     ]
-    return judge(parse(TEXT.replace("epoch-order", "application-runs"), source="x"), from_events(events), [FIRED])
+    return judge(
+        parse(TEXT.replace("epoch-order", "application-runs"), source="x"), history_from_events(events), [FIRED]
+    )
 
 
 @pytest.mark.parametrize(
-    ("after_s", "killed", "level"), [(74, True, Level.PASS), (76, True, Level.FAIL), (46, False, Level.FAIL)]
+    ("after_s", "killed", "level"),
+    [(74, True, RunOutcome.PASS), (76, True, RunOutcome.FAIL), (46, False, RunOutcome.FAIL)],
 )
 def test_chaos_recovery_deadline_is_extended_by_the_session_timeout_only_if_a_consumer_was_killed(
-    after_s: int, killed: bool, level: Level
+    after_s: int, killed: bool, level: RunOutcome
 ) -> None:
     verdict = resuming(after_s, killed=killed)
     assert verdict.level is level
@@ -122,11 +125,11 @@ def test_chaos_recovery_deadline_is_extended_by_the_session_timeout_only_if_a_co
 
 
 def test_chaos_recovery_deadline_of_a_group_is_not_extended_by_killing_an_unrelated_process() -> None:
-    assert resuming(46, killed=True, member="auditor.1").level is Level.FAIL
+    assert resuming(46, killed=True, member="auditor.1").level is RunOutcome.FAIL
 
 
 def test_chaos_verdict_lists_the_cluster_checks_after_the_checks_of_the_users_application() -> None:
-    assert judge(parse(TEXT, source="x"), from_events([]), []).judged[-1].name == "epoch-order"
+    assert judge(parse(TEXT, source="x"), history_from_events([]), []).judged[-1].name == "epoch-order"
 
 
 async def test_chaos_run_looks_up_the_applications_commands_on_the_users_path_first(

@@ -13,7 +13,13 @@ import pytest
 from raftmq.testing.chaos.experiment import ClusterPlan
 from raftmq.testing.chaos.fault_schema import Cut, Disturb
 from raftmq.testing.chaos.faults import network, proxy_probe
-from raftmq.testing.chaos.proxies import BINARY_VARIABLE, HOLD, find_server, version_of, why_missing
+from raftmq.testing.chaos.proxies import (
+    BINARY_VARIABLE,
+    HOLD,
+    find_toxiproxy_binary,
+    parse_toxiproxy_version,
+    why_missing,
+)
 from raftmq.testing.chaos.topology import build
 from raftmq.testing.cluster_launcher import free_ports
 
@@ -23,22 +29,22 @@ def cut(shape: str, manner: str = "black-hole") -> Cut:
 
 
 def test_network_partition_isolating_a_node_blocks_all_peer_traffic_to_and_from_it() -> None:
-    ways = network.directions(cut("isolate"), 1, [2, 3])
+    ways = network.blocked_proxy_directions(cut("isolate"), 1, [2, 3])
     assert sorted(ways) == sorted((p, s) for p in ("1-2", "2-1", "1-3", "3-1") for s in (network.UP, network.DOWN))
 
 
 def test_one_way_network_partitions_block_only_outgoing_or_only_incoming_traffic() -> None:
-    mute = network.directions(cut("mute"), 1, [2, 3])
-    deaf = network.directions(cut("deaf"), 1, [2, 3])
+    mute = network.blocked_proxy_directions(cut("mute"), 1, [2, 3])
+    deaf = network.blocked_proxy_directions(cut("deaf"), 1, [2, 3])
     assert not set(mute) & set(deaf)
-    assert sorted(mute + deaf) == sorted(network.directions(cut("isolate"), 1, [2, 3]))
+    assert sorted(mute + deaf) == sorted(network.blocked_proxy_directions(cut("isolate"), 1, [2, 3]))
     # What 1 says goes upstream when it dials, and downstream when it is dialled.
     assert ("1-2", network.UP) in mute
     assert ("2-1", network.DOWN) in mute
 
 
 def test_single_link_network_partition_affects_only_one_pair_of_nodes() -> None:
-    assert {proxy for proxy, _ in network.directions(cut("one-link"), 1, [3, 2])} == {"1-3", "3-1"}
+    assert {proxy for proxy, _ in network.blocked_proxy_directions(cut("one-link"), 1, [3, 2])} == {"1-3", "3-1"}
 
 
 def disconnected_pairs(shape: str, nodes: int) -> set[frozenset[int]]:
@@ -66,7 +72,7 @@ def test_network_partition_into_two_halves_puts_the_target_node_in_the_minority(
 
 
 def test_network_partition_between_a_node_and_its_clients_leaves_peer_links_intact() -> None:
-    assert {proxy for proxy, _ in network.directions(cut("clients"), 2, [1, 3])} == {"clients-2"}
+    assert {proxy for proxy, _ in network.blocked_proxy_directions(cut("clients"), 2, [1, 3])} == {"clients-2"}
 
 
 def test_network_partitions_that_drop_or_buffer_traffic_use_different_toxiproxy_toxics() -> None:
@@ -118,7 +124,7 @@ def test_topology_without_proxies_connects_nodes_directly(tmp_path: Path) -> Non
 
 def test_wrong_toxiproxy_path_does_not_fall_back_to_another_binary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
-    assert find_server() is None
+    assert find_toxiproxy_binary() is None
     assert "toxiproxy" in str(why_missing())
 
 
@@ -185,7 +191,7 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
     ports = {"clients-1": 1, "kafka-1": 2, "amqp-1": 3, "sqs-1": 4}
     arena = SimpleNamespace(proxies=SimpleNamespace(listen=ports), topology=SimpleNamespace(tls=None))
     port, before = await network.probe_until_answered(arena, ports, pings=1)
-    assert before.answered_ms == (await look(port, network.silence_s(before))).answered_ms == 2_000
+    assert before.answered_ms == (await look(port, network.required_silence_s(before))).answered_ms == 2_000
 
 
 @pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 1}), ("slicer", {"average_size": 1})])
@@ -194,19 +200,19 @@ def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
     before = proxy_probe.ProbeObservation(answered_ms=10, done_ms=done_ms, bytes=34_000)
     during = proxy_probe.ProbeObservation(answered_ms=10)
-    assert network.DisturbFault._shows_effect(fault, before, during) == (done_ms is not None)
-    assert network.silence_s(before) >= 2 * (done_ms or 0) / 1000
+    assert network.DegradeLinkFault._shows_effect(fault, before, during) == (done_ms is not None)
+    assert network.required_silence_s(before) >= 2 * (done_ms or 0) / 1000
 
 
 @pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 10_000_000}), ("latency", {"latency": 1})])
 def test_slower_probe_does_not_prove_a_toxic_that_is_too_weak_to_be_its_cause(toxic, attributes):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
     before, during = (proxy_probe.ProbeObservation(answered_ms=ms, done_ms=ms, bytes=34_000) for ms in (265, 368))
-    assert not network.DisturbFault._shows_effect(fault, before, during)
+    assert not network.DegradeLinkFault._shows_effect(fault, before, during)
 
 
 @pytest.mark.parametrize(
     ("answer", "version"), [(b"2.1.4", "2.1.4"), (b'{"version": "2.13.0"}\n', "2.13.0"), (b"", "")]
 )
 def test_toxiproxy_version_is_parsed_from_old_and_new_formats(answer: bytes, version: str) -> None:
-    assert version_of(answer) == version
+    assert parse_toxiproxy_version(answer) == version

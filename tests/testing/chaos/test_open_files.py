@@ -20,8 +20,8 @@ def test_file_descriptor_leak_monitor_ignores_open_rocksdb_data_files_unless_the
         process.stdin.write(b"x")
         assert process.stdout.read(1) == b"x"  # It has started, and closed what it opened for that.
         standard_streams = 3
-        assert cluster_monitor._resources(process.pid)["files"] == standard_streams + 1
+        assert cluster_monitor._read_process_resources(process.pid)["files"] == standard_streams + 1
         paths[0].unlink()
-        kinds = cluster_monitor._resources(process.pid)["kinds"]
+        kinds = cluster_monitor._read_process_resources(process.pid)["kinds"]
         assert (kinds["pipe"], kinds[".log"], kinds["deleted"]) == (standard_streams, 1, 1)
-        assert cluster_monitor._resources(process.pid)["files"] == standard_streams + 2
+        assert cluster_monitor._read_process_resources(process.pid)["files"] == standard_streams + 2

@@ -16,7 +16,7 @@ import pytest
 from raftmq.testing.chaos import packet_filter, private_network
 from raftmq.testing.chaos.fault_schema import Packets
 from raftmq.testing.chaos.faults.packets import select_directions
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.cluster_launcher import HOST
 from tests.testing.chaos import short_runs
 
@@ -103,7 +103,7 @@ def check_all_manners() -> None:
     with socket.create_server((HOST, NODE_PORT)) as node:
         for check in (check_black_hole, check_rejection, check_loss, check_mtu, check_forgetting):
             private_network.run_tool("nft", "flush", "ruleset")
-            packet_filter.redirect([(FAULTY_PORT, NODE_PORT), (HEALTHY_PORT, NODE_PORT)])
+            packet_filter.redirect_ports([(FAULTY_PORT, NODE_PORT), (HEALTHY_PORT, NODE_PORT)])
             check(Link(node, FAULTY_PORT))
             Link(node, HEALTHY_PORT).check_passes(bytes(2000))
 
@@ -129,7 +129,7 @@ def test_a_process_with_threads_stays_in_its_network(monkeypatch: pytest.MonkeyP
 
 async def test_an_experiment_is_unavailable_without_a_private_network(tmp_path: Path) -> None:
     _, verdict, _ = await short_runs.run(short_runs.short("[{fault: packets, at: 3}]"), tmp_path)
-    assert verdict.level is Level.UNAVAILABLE
+    assert verdict.level is RunOutcome.UNAVAILABLE
     assert verdict.reasons == (f"packets: {private_network.NOT_ENTERED}",)
 
 

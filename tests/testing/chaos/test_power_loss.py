@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.node.storage.sync_checkpoint import read_marker
+from raftmq.node.storage.sync_checkpoint import read_sync_checkpoint
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.shim.power_loss import SyncTable
@@ -144,11 +144,13 @@ def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_checkpo
 ) -> None:
     code = (
         f"import sys; sys.path.insert(0, '{Path(__file__).parents[3]}')\n"
-        "from pathlib import Path\nfrom raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord\n"
-        f"m = Marker(Path('{data}/marker'), 7, MarkerRecord(1, 0, 0, 0))\n"
-        "m.note(MarkerRecord(1, 5, 2, 1)); m.settle(); m.note(MarkerRecord(1, 9, 2, 1))"
+        "from pathlib import Path\n"
+        "from raftmq.node.storage.sync_checkpoint import SyncCheckpointFile, SyncCheckpointRecord\n"
+        f"m = SyncCheckpointFile(Path('{data}/marker'), 7, SyncCheckpointRecord(1, 0, 0, 0))\n"
+        "m.write_record(SyncCheckpointRecord(1, 5, 2, 1)); m.settle()\n"
+        "m.write_record(SyncCheckpointRecord(1, 9, 2, 1))"
     )
     run_with(cells, code)
-    assert read_marker(data / "marker")[1].sequence == 9
+    assert read_sync_checkpoint(data / "marker")[1].sequence == 9
     assert sum(table.roll_back_unsynced(data).values()) > 0
-    assert read_marker(data / "marker")[1].sequence == 5
+    assert read_sync_checkpoint(data / "marker")[1].sequence == 5

@@ -16,9 +16,9 @@ from raftmq.testing.chaos.experiment import ClusterPlan, parse
 from raftmq.testing.chaos.fault_schema import FaultPlan, Kill
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
 from raftmq.testing.chaos.faults import network, proxy_probe
-from raftmq.testing.chaos.raft_roles import RoleProof, Roles
-from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.chaos.raft_roles import RoleProof, RoleTracker
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.testing.chaos import fake_arena
 from tests.testing.history.events import good, history
@@ -47,7 +47,7 @@ class Nodes:
             processes=cast(Any, self),
             launcher=none,
             observer=none,
-            roles=Roles(cast(Any, self), cast(Any, self)),
+            roles=RoleTracker(cast(Any, self), cast(Any, self)),
             admin=none,
             proxies=None,
             shims={},
@@ -99,7 +99,7 @@ def nodes(tmp_path: Path) -> Nodes:
 
 def verdict(proof: RoleProof) -> Verdict:
     entry = FIRED | {"role": proof.role, "role_proof": proof.model_dump(mode="json")}
-    return judge(parse(TEXT, source="x"), from_events(history(*good())), [entry])
+    return judge(parse(TEXT, source="x"), history_from_events(history(*good())), [entry])
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_chaos_fault_target_follower_picks_a_replica_and_target_majority_include
 
 @pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
 def test_chaos_run_passes_if_a_fault_hit_a_node_that_had_the_targeted_raft_role(nodes: Nodes, role: str) -> None:
-    assert verdict(nodes.aim(role)).level is Level.PASS
+    assert verdict(nodes.aim(role)).level is RunOutcome.PASS
 
 
 @pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
@@ -145,7 +145,7 @@ def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fau
     nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
     proof.seen = nodes.arena.roles.current_leadership(proof.seen.partition)
     found = verdict(proof)
-    assert found.level is Level.INVALID
+    assert found.level is RunOutcome.INVALID
     assert f"was hit, but {proof.seen}" in found.reasons[0]
     assert f"node {successor} led" in found.reasons[0]
 
@@ -154,7 +154,7 @@ def test_chaos_run_is_invalid_if_the_targeted_follower_became_leader_before_the_
     proof = nodes.aim("follower")
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
-    proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(node)])
+    proof.seen = nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(node)])
     assert f"node {node} was not a follower of records/0 when it was hit" in verdict(proof).reasons[0]
 
 
@@ -162,15 +162,15 @@ def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_lea
     proof = nodes.aim("leader")
     nodes.pids[2] = None
     nodes.log(1, "began", 1, 2)
-    assert nodes.arena.roles.at_stop(proof.seen, [NodeId(2)]).leader == 2
+    assert nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(2)]).leader == 2
     nodes.log(2, "ended", 1, 1)
-    proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(2)])
+    proof.seen = nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(2)])
     assert "records/0 had no leader when node 2 was hit" in verdict(proof).reasons[0]
 
 
 def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leader() -> None:
-    found = judge(parse(TEXT, source="x"), from_events(history(*good())), [FIRED | {"role": "leader"}])
-    assert found.level is Level.INVALID
+    found = judge(parse(TEXT, source="x"), history_from_events(history(*good())), [FIRED | {"role": "leader"}])
+    assert found.level is RunOutcome.INVALID
     assert "no evidence that the target had the role 'leader'" in found.reasons[0]
 
 
@@ -205,7 +205,7 @@ async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_
         await fault.inject()
         await fault.heal()
     assert fault.proof.role is not None
-    assert verdict(fault.proof.role).level is Level.INVALID
+    assert verdict(fault.proof.role).level is RunOutcome.INVALID
 
 
 @pytest.mark.parametrize(
@@ -225,6 +225,6 @@ def test_chaos_run_is_invalid_if_a_configured_workload_left_no_operations_for_it
     workload: str, brought: str
 ) -> None:
     plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
-    found = judge(plan, from_events(history(*good())), [FIRED])
-    assert found.level is Level.INVALID
+    found = judge(plan, history_from_events(history(*good())), [FIRED])
+    assert found.level is RunOutcome.INVALID
     assert brought in found.reasons[0].removeprefix("there was nothing to examine for ").split(", ")

@@ -12,9 +12,9 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import RollingRestart, Upgrade
-from raftmq.testing.chaos.faults.processes import RollingRestartFault, handover_counts
+from raftmq.testing.chaos.faults.processes import RollingRestartFault, leadership_handover_counts
 from raftmq.testing.chaos.faults.upgrade import UpgradeFault
-from raftmq.testing.chaos.topology import Launcher
+from raftmq.testing.chaos.topology import LaunchScript
 from tests.testing.chaos import fake_arena
 
 
@@ -31,27 +31,32 @@ def ended(group: int) -> str:
 
 
 def test_rolling_restart_counts_leaderships_ended_during_shutdown_as_transferred() -> None:
-    assert handover_counts(log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))) == (
+    assert leadership_handover_counts(
+        log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))
+    ) == (
         2,
         0,
     )
 
 
 def test_rolling_restart_does_not_count_a_leadership_kept_until_exit_as_transferred() -> None:
-    assert handover_counts(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (2, 1)
+    assert leadership_handover_counts(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (
+        2,
+        1,
+    )
 
 
 def test_rolling_restart_does_not_count_a_leadership_that_ended_before_shutdown() -> None:
-    assert handover_counts(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
+    assert leadership_handover_counts(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
 
 
 def test_rolling_restart_counts_leader_transfers_only_since_the_last_start_in_a_node_log() -> None:
     before = log("'starting'", began(0), began(1), "'stopping'", ended(0))
-    assert handover_counts(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
+    assert leadership_handover_counts(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
 
 
 def test_rolling_restart_counts_no_leader_transfers_if_the_node_never_logged_a_shutdown() -> None:
-    assert handover_counts(log("'starting'", began(0), began(1))) == (2, 2)
+    assert leadership_handover_counts(log("'starting'", began(0), began(1))) == (2, 2)
 
 
 class ExitingProcesses(fake_arena.StubbornProcesses):
@@ -113,13 +118,13 @@ async def test_nonzero_exit_during_a_rolling_restart_is_a_violation(tmp_path: Pa
     assert violation == "node 1 exited with status 3, node 2 exited with status 3, node 3 exited with status 3"
 
 
-def command_of(launcher: Launcher, node: int) -> str:
+def command_of(launcher: LaunchScript, node: int) -> str:
     """Return the arguments that a launcher passes on, if both releases are ``echo``."""
     arguments = [str(launcher.path), "-m", "raftmq", "serve", "--node", str(node)]
     return subprocess.run(arguments, capture_output=True, text=True, check=True).stdout.strip()
 
 
-async def upgraded(tmp_path: Path, launcher: Launcher, **plan: Any) -> UpgradeFault:
+async def upgraded(tmp_path: Path, launcher: LaunchScript, **plan: Any) -> UpgradeFault:
     async with fake_arena.arena(tmp_path / "run") as (arena, done):
         arena.processes = ExitingProcesses(arena.topology.config, tmp_path, None, done)
         arena.launcher = launcher
@@ -132,14 +137,14 @@ async def test_chaos_downgrade_fault_starts_only_the_named_nodes_with_the_previo
     previous = tmp_path / "it's $old"
     previous.write_text('#!/bin/sh\necho previous "$@"\n')
     previous.chmod(0o755)
-    launcher = Launcher(tmp_path, "/bin/echo", previous)
+    launcher = LaunchScript(tmp_path, "/bin/echo", previous)
     fault = await upgraded(tmp_path, launcher, to="previous", nodes=[2])
     assert (fault.title, fault.proof.fired) == ("downgrade node 2", True)
     assert [command_of(launcher, node) for node in (1, 2)] == ["-m raftmq serve --node 1", "previous serve --node 2"]
 
 
 async def test_chaos_upgrade_fault_without_a_previous_release_is_reported_as_a_plain_restart(tmp_path: Path) -> None:
-    launcher = Launcher(tmp_path, "/bin/echo")
+    launcher = LaunchScript(tmp_path, "/bin/echo")
     fault = await upgraded(tmp_path, launcher, to="previous", nodes=[2])
     assert fault.title == "restart node 2 with the same release (an upgrade needs --previous-release)"
     assert command_of(launcher, 2) == "-m raftmq serve --node 2"
@@ -148,7 +153,7 @@ async def test_chaos_upgrade_fault_without_a_previous_release_is_reported_as_a_p
 async def test_chaos_upgrade_fault_is_not_counted_as_injected_if_the_cluster_version_did_not_rise(
     tmp_path: Path,
 ) -> None:
-    fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
+    fault = await upgraded(tmp_path, LaunchScript(tmp_path, "/bin/echo"), raise_version=True)
     assert not fault.proof.fired
 
 
@@ -163,5 +168,5 @@ async def test_chaos_upgrade_fault_retries_raising_the_cluster_version_until_all
         return SimpleNamespace(version=version, behind=())
 
     monkeypatch.setattr(fake_arena.Idle, "raise_version", raise_version)
-    fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
+    fault = await upgraded(tmp_path, LaunchScript(tmp_path, "/bin/echo"), raise_version=True)
     assert fault.proof.fired

@@ -12,11 +12,11 @@ from rich.console import Console
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.chaos import engine, experiment
 from raftmq.testing.chaos.experiment import parse
-from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.report import summary
 from raftmq.testing.chaos.run_validity import reasons_cannot_pass
-from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.chaos.verdict import HISTORY_FILE, RunOutcome, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.testing.history.events import Events, fault, good, history, observe, send
 
@@ -36,29 +36,29 @@ def capacity(rate: int, multiple: float, cpu_share: float = 0.3, process: int = 
 
 
 def verdict(*parts: Events, **logged: Any) -> Verdict:
-    return judge(parse(TEXT, source="x"), from_events(history(*good(), *parts)), [FIRED | logged])
+    return judge(parse(TEXT, source="x"), history_from_events(history(*good(), *parts)), [FIRED | logged])
 
 
 def only_reason(found: Verdict) -> str:
-    assert found.level is Level.INVALID
+    assert found.level is RunOutcome.INVALID
     (reason,) = found.reasons
     return reason
 
 
 def test_chaos_run_is_invalid_if_producers_reach_less_than_half_the_planned_rate() -> None:
-    assert verdict(rates(1000, 500, 500, 500)).level is Level.PASS
+    assert verdict(rates(1000, 500, 500, 500)).level is RunOutcome.PASS
     assert f"{NAME} reached 490 of 1,000 records/s" in only_reason(verdict(rates(1000, 490, 490, 490)))
 
 
 def test_chaos_throughput_check_ignores_seconds_in_which_a_fault_was_active() -> None:
-    events = from_events(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
+    events = history_from_events(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
     found = judge(parse(TEXT, source="x"), events, [FIRED])
     assert found.figures["rates"][NAME] == {"planned": 100, "reached": 40, "without_faults": 100}
     assert "while no fault was active; a valid run needs" not in " ".join(found.reasons)
 
 
 def test_chaos_run_is_invalid_if_most_sends_fail() -> None:
-    assert verdict(rates(100, 100, 100, unsuccessful=200)).level is Level.PASS
+    assert verdict(rates(100, 100, 100, unsuccessful=200)).level is RunOutcome.PASS
     reason = only_reason(verdict(rates(100, 100, 100, unsuccessful=201)))
     assert f"{NAME}: 201 of 401 records failed or had an unknown outcome" in reason
 
@@ -74,13 +74,13 @@ def test_chaos_run_is_invalid_if_the_measured_max_throughput_is_zero() -> None:
 
 
 def test_chaos_run_is_invalid_if_max_throughput_collapses_between_two_measurements() -> None:
-    assert verdict(capacity(560, 0.5), capacity(140, 0.5), rates(70, 70, 70)).level is Level.PASS
+    assert verdict(capacity(560, 0.5), capacity(140, 0.5), rates(70, 70, 70)).level is RunOutcome.PASS
     reason = only_reason(verdict(capacity(560, 0.5), capacity(24, 0.5), rates(12, 12, 12)))
     assert "the measured capacity collapsed" in reason
 
 
 def test_chaos_overload_run_is_invalid_if_the_cluster_keeps_up_with_the_offered_rate() -> None:
-    assert verdict(capacity(100, 3), rates(100, 110, 110)).level is Level.PASS
+    assert verdict(capacity(100, 3), rates(100, 110, 110)).level is RunOutcome.PASS
     assert f"{NAME} did not overload the nodes" in only_reason(verdict(capacity(100, 3), rates(100, 300, 300)))
 
 
@@ -92,14 +92,14 @@ def test_chaos_report_sums_the_rates_of_all_load_generator_processes_of_a_worklo
 
 @pytest.mark.parametrize("edge", ["began", "ended"])
 def test_chaos_run_is_invalid_if_a_fault_starts_or_ends_far_behind_schedule(edge: str) -> None:
-    assert verdict(planned_s=5, **{f"{edge}_late_s": 2.9}).level is Level.PASS
+    assert verdict(planned_s=5, **{f"{edge}_late_s": 2.9}).level is RunOutcome.PASS
     reason = only_reason(verdict(planned_s=5, **{f"{edge}_late_s": 10.7}))
     assert f"{edge} 10.7 s late; a valid run allows" in reason
 
 
 def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
     terms = [{"t": t, "f": "term", "node": 2, "group": 1, "term": term} for t, term in ((20, 2), (90, 4))]
-    events = from_events(history(observe(1, 5, term=1), fault(10, 30), terms))
+    events = history_from_events(history(observe(1, 5, term=1), fault(10, 30), terms))
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
     assert (figures["elections_in_faults"], figures["elections"]) == (1, {"records/0": 3})
     assert "3 elections" in " ".join(summary.describe_statistics(figures))
@@ -107,7 +107,9 @@ def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
 
 def test_chaos_summary_gives_the_whole_outage_that_the_chart_shows_if_it_outlasts_the_fault() -> None:
     second = 1_000_000
-    events = from_events(history(send(1, 1, t=2 * second, until=7 * second, offset=0), fault(1 * second, 4 * second)))
+    events = history_from_events(
+        history(send(1, 1, t=2 * second, until=7 * second, offset=0), fault(1 * second, 4 * second))
+    )
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
     assert (figures["unavailable_in_faults_s"], figures["unavailable_s"]) == (2, 5)
     assert " 5 s." in " ".join(summary.describe_statistics(figures))
@@ -139,7 +141,7 @@ async def test_chaos_experiment_is_invalid_before_it_runs_if_a_check_lacks_its_w
     tmp_path: Path, text: str, missing: str
 ) -> None:
     settings = engine.Settings(tmp_path / "run", 1, sys.executable, LocalCluster)
-    found, _ = await engine.run(parse(KILL + text, source="x"), settings, View(Console(quiet=True), "x"))
+    found, _ = await engine.run(parse(KILL + text, source="x"), settings, ProgressView(Console(quiet=True), "x"))
     assert missing in only_reason(found)
     assert not (settings.folder / HISTORY_FILE).exists()
 
@@ -171,4 +173,6 @@ def test_chaos_fault_may_target_a_topic_that_the_churn_workload_creates():
 
 
 def test_every_bundled_chaos_experiment_defines_the_workloads_and_thresholds_that_its_checks_need() -> None:
-    assert [name for name, path in experiment.available().items() if reasons_cannot_pass(experiment.load(path))] == []
+    assert [
+        name for name, path in experiment.available_experiments().items() if reasons_cannot_pass(experiment.load(path))
+    ] == []

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.experiment import parse
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from tests.testing.chaos import short_runs
 
 PLAN = """
@@ -35,7 +35,7 @@ async def test_storage_features_join_before_the_load_if_the_previous_release_can
     release.write_text(f'#!/bin/sh\n{"" if has_buckets else WITHOUT_BUCKETS}\nexec "{sys.executable}" -m raftmq "$@"\n')
     release.chmod(0o755)
     _, verdict, _ = await short_runs.run(parse(PLAN, source="storage.yml"), tmp_path, release)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     assert verdict.figures["storage"].get("joined_late", False) is not has_buckets
     notes = capsys.readouterr().err
     assert (notes.index("have joined") < notes.index("load begins")) is has_buckets

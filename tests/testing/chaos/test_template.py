@@ -10,7 +10,7 @@ import yaml
 
 from raftmq.testing.chaos import template
 from raftmq.testing.chaos.experiment import Experiment, parse
-from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.verdict import RunOutcome
 from tests.testing.chaos import short_runs
 
 APPLICATION = Path(__file__).with_name("ledger_app.py")
@@ -39,7 +39,7 @@ def filled_in(protocol: str, worker: str) -> Experiment:
 @pytest.mark.parametrize("protocol", SOURCES)
 async def test_chaos_template_fails_a_worker_that_acks_before_it_commits(tmp_path: Path, protocol: str) -> None:
     _, verdict, _ = await short_runs.run(filled_in(protocol, "early"), tmp_path)
-    assert verdict.level is Level.FAIL, verdict.reasons
+    assert verdict.level is RunOutcome.FAIL, verdict.reasons
     (violated,) = (judged for judged in verdict.judged if judged.violations)
     assert violated.name == "application-check"
     title, *steps = verdict.figures["message_life"]
@@ -54,7 +54,7 @@ async def test_chaos_template_fails_a_worker_that_acks_before_it_commits(tmp_pat
 @pytest.mark.parametrize("protocol", SOURCES)
 async def test_chaos_template_passes_a_worker_that_commits_before_it_acks(tmp_path: Path, protocol: str) -> None:
     _, verdict, _ = await short_runs.run(filled_in(protocol, "correct"), tmp_path)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     assert "message_life" not in verdict.figures
     (counts,) = verdict.figures["application"].values()
     assert counts["takeover_ms"] == (6_000 if protocol == "kafka" else 0)

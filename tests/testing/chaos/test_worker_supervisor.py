@@ -42,7 +42,7 @@ async def wait_for_restart(folder: Path, working: asyncio.Task[None]) -> None:
 async def test_killed_chaos_worker_restarts_with_a_new_pid_and_exits_when_cancelled(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
-    await workers.wait_begun([NAME])
+    await workers.wait_until_started([NAME])
     worker = workers.workers[NAME]
     pids = [worker.pid]
     await worker.kill()
@@ -62,7 +62,7 @@ async def test_killed_chaos_worker_restarts_with_a_new_pid_and_exits_when_cancel
 async def test_chaos_worker_restarts_even_if_the_restart_is_requested_before_its_kill_ends(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
-    await workers.wait_begun([NAME])
+    await workers.wait_until_started([NAME])
     killing = asyncio.create_task(workers.workers[NAME].kill())
     await asyncio.sleep(0)
     workers.workers[NAME].revive()

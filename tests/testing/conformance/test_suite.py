@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.testing.conformance import suite
-from raftmq.testing.history.history import History, Progress, Window
+from raftmq.testing.history.history import FaultWindow, History, ProgressSample
 
 pytestmark = pytest.mark.extended
 
@@ -16,8 +16,8 @@ SECOND = 1_000_000
 
 def history(fault_s: int, done: list[int]) -> History:
     """Return a history with a fault from time 0, and one count of the processed messages for each second."""
-    samples = [Progress(second * SECOND, count, backlog=0) for second, count in enumerate(done)]
-    return History(windows=[Window("kill", 0, fault_s * SECOND)], progress={"group readers": samples})
+    samples = [ProgressSample(second * SECOND, count, backlog=0) for second, count in enumerate(done)]
+    return History(windows=[FaultWindow("kill", 0, fault_s * SECOND)], progress={"group readers": samples})
 
 
 @pytest.mark.parametrize("name", suite.EXPERIMENTS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from raftmq.testing.history.properties import all_checks
 from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.recovery_limits import Bounds
@@ -104,7 +104,7 @@ def history(*parts: Events) -> Events:
 def run(check: str, *parts: Events, bounds: Bounds | None = None) -> Findings:
     """Return the findings of one check for a history."""
     (found,) = (all_check for all_check in all_checks(bounds or Bounds()) if all_check.name == check)
-    return found.run(from_events(history(*parts)))
+    return found.run(history_from_events(history(*parts)))
 
 
 def good() -> tuple[Events, ...]:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raftmq.testing.chaos import experiment
-from raftmq.testing.chaos.experiment import Experiment, schedule
-from raftmq.testing.chaos.verdict import Level, Verdict, judge
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.chaos.experiment import Experiment, schedule_faults
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tests.testing.history.events import Events, client, fault, history, machine, observe, run, send
 
@@ -132,13 +132,13 @@ def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
 
     With `held`, acknowledgements wait for the end of the longest fault.
     """
-    fault_time = max(schedule(plan.faults, plan.duration, 1), key=lambda one: one.end - one.begin)
+    fault_time = max(schedule_faults(plan.faults, plan.duration, 1), key=lambda one: one.end - one.begin)
     begin = round(fault_time.begin * SECOND)
     end = round(fault_time.end * SECOND)
     parts = load(end + 10 * SECOND, held=(begin, end) if held else (0, 0))
     observed = [observe(1, t * SECOND, term=1) for t in range(end // SECOND + 10)]
     stalls = [machine(t * SECOND, lag=stall) for t in range(end // SECOND + 10)]
-    events = from_events(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
+    events = history_from_events(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
     asked = plan.model_copy(
         update={
             "checks": ("availability",),
@@ -159,8 +159,8 @@ FIRED: dict[str, Any] = {
     "plan", [one for one in SHIPPED if one.bounds.unavailable_s_max is not None], ids=lambda plan: plan.name
 )
 def test_bundled_chaos_experiments_fail_if_the_cluster_acks_nothing_for_the_whole_fault(plan: Experiment) -> None:
-    assert shown(plan, held=False).level is Level.PASS
+    assert shown(plan, held=False).level is RunOutcome.PASS
     found = shown(plan, held=True)
-    assert found.level is Level.FAIL
+    assert found.level is RunOutcome.FAIL
     assert found.reasons[0].startswith("availability: records/0: no acknowledgement from")
-    assert shown(plan, held=True, stall=SECOND).level is Level.INVALID
+    assert shown(plan, held=True, stall=SECOND).level is RunOutcome.INVALID

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.resource_leaks import DISK_BYTES, TASKS, growth
 from tests.testing.history.events import fault, history
@@ -25,22 +25,22 @@ def samples(count: int, pid: int = 7, **steps: int) -> list[dict[str, Any]]:
 def test_resource_leak_check_accepts_steady_usage_with_one_peak() -> None:
     events = samples(20)
     events[-2]["memory"] = 4 << 30
-    found = growth(from_events(events))
+    found = growth(history_from_events(events))
     assert (found.examined, found.violations) == (4, [])
 
 
 @pytest.mark.parametrize(("name", "step"), [("threads", 4), ("files", 5), ("memory", 30 << 20), ("disk", 30 << 20)])
 def test_resource_leak_check_flags_steadily_growing_thread_file_memory_or_disk_usage(name: str, step: int) -> None:
-    (violation,) = growth(from_events(samples(20, **{name: step}))).violations
+    (violation,) = growth(history_from_events(samples(20, **{name: step}))).violations
     assert violation.startswith(f"node 1 (process 7): {name}")
 
 
 def test_resource_leak_check_ignores_short_lived_processes() -> None:
-    assert growth(from_events(samples(8, pid=7) + samples(8, pid=8))).examined == 0
+    assert growth(history_from_events(samples(8, pid=7) + samples(8, pid=8))).examined == 0
 
 
 def with_storage(**changes: Any) -> Findings:
-    return growth(from_events(history(bulk(), storage_samples(**changes))))
+    return growth(history_from_events(history(bulk(), storage_samples(**changes))))
 
 
 def test_resource_leak_check_accepts_a_steady_task_count_disk_usage_and_write_volume() -> None:
@@ -66,7 +66,7 @@ def test_resource_leak_check_flags_task_disk_or_write_growth_just_above_the_allo
 
 
 def test_resource_leak_check_reports_nothing_for_a_run_that_took_no_samples():
-    found = growth(from_events(history(bulk())))
+    found = growth(history_from_events(history(bulk())))
     assert (found.examined, found.violations, found.unclear) == (0, [], [])
 
 
@@ -77,8 +77,10 @@ def test_resource_leak_check_allows_disk_usage_to_move_between_nodes() -> None:
 def test_resource_leak_check_ignores_extra_disk_writes_during_a_fault() -> None:
     events = storage_samples()
     events[-1]["written"] += 5 << 30
-    assert growth(from_events(history(bulk(), events))).count == 1
-    assert growth(from_events(history(bulk(), events, fault(events[-1]["t"] - 2, events[-1]["t"] - 1)))).count == 0
+    assert growth(history_from_events(history(bulk(), events))).count == 1
+    assert (
+        growth(history_from_events(history(bulk(), events, fault(events[-1]["t"] - 2, events[-1]["t"] - 1)))).count == 0
+    )
 
 
 def test_resource_leak_check_ignores_growth_before_the_steady_state() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.testing.chaos.verdict import Level, judge_folder
+from raftmq.testing.chaos.verdict import RunOutcome, judge_folder
 from tests.testing.history import large_history
 
 pytestmark = pytest.mark.extended
@@ -15,6 +15,6 @@ pytestmark = pytest.mark.extended
 def test_synthetic_large_history_passes_every_check(tmp_path: Path) -> None:
     records = large_history.leave(tmp_path, 9_000)
     verdict, history = judge_folder(tmp_path)
-    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.level is RunOutcome.PASS, verdict.reasons
     assert len(history.sends) == records
     assert history.events >= 9_000

@@ -10,9 +10,9 @@ import pytest
 from raftmq.testing.chaos import wait_limits
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.report.summary import describe_statistics
-from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
 from raftmq.testing.history.history import NEVER
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from tests.support.chaos.verdict import FIRED
 from tests.testing.history.events import Events, P, client, fault, final, history, machine, poll, send
 
@@ -36,7 +36,7 @@ def log_fault(begin: int = 5, end: int = 25, **lost: Any) -> dict[str, Any]:
 
 
 def judge_cut(*parts: Events, **keys: Any) -> Verdict:
-    events = from_events(history(*parts, fault(5 * SECOND, 25 * SECOND)))
+    events = history_from_events(history(*parts, fault(5 * SECOND, 25 * SECOND)))
     return judge(build_experiment(**keys), events, [log_fault(links=ONE_LINK)])
 
 
@@ -132,7 +132,7 @@ def test_the_experiment_changes_the_limit(keys: dict[str, Any], result: str | No
     ],
 )
 def test_the_default_limit_applies_while_a_majority_is_connected(cluster: Any, faults: Any, expected: Any) -> None:
-    periods = wait_limits.find_periods(build_experiment(cluster=cluster), faults, is_default=True)
+    periods = wait_limits.periods_with_limit(build_experiment(cluster=cluster), faults, is_default=True)
     assert [(begin / SECOND, None if end == NEVER else end / SECOND) for begin, end in periods] == expected
 
 
@@ -147,7 +147,7 @@ def stall_application(until_s: int, *, is_observed: bool = True) -> Events:
 @pytest.mark.parametrize(("until_s", "warnings"), [(12, 0), (25, 1)])
 def test_an_application_that_stalls_gets_a_warning_by_default(until_s: int, warnings: int) -> None:
     verdict = judge_cut(stall_application(until_s), application=APPLICATION)
-    assert verdict.level is not Level.FAIL
+    assert verdict.level is not RunOutcome.FAIL
     assert len(verdict.figures.get("warnings", ())) == warnings
 
 
@@ -163,4 +163,4 @@ def test_an_application_that_stalls_gets_a_warning_by_default(until_s: int, warn
 def test_an_application_that_stalls_fails_if_the_experiment_sets_a_limit(events: Events, result: str) -> None:
     verdict = judge_cut(events, application=APPLICATION, bounds={"wait_s_max": 5})
     assert read_result(verdict) == result
-    assert (verdict.level is Level.FAIL) == (result == "violated")
+    assert (verdict.level is RunOutcome.FAIL) == (result == "violated")

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.testing.chaos.experiment import DEFAULT_CHECKS
 from raftmq.testing.history import properties
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from raftmq.testing.history.properties.check_result import KEPT_MAX
 from raftmq.testing.history.properties.log_integrity import fingerprints
 from raftmq.testing.history.properties.order import poll_order
@@ -175,7 +175,7 @@ def test_poll_order_check_flags_a_skipped_record() -> None:
 
 @pytest.mark.parametrize(("given_up", "violations"), [({1, 2}, 0), ({1}, 1), ({2}, 1)])
 def test_poll_order_check_allows_skipping_only_the_offsets_that_were_given_up(given_up, violations) -> None:
-    recorded = from_events(history(poll(0, 10, t=1), poll(3, 13, t=2), final(10, 11, 12, 13)))
+    recorded = history_from_events(history(poll(0, 10, t=1), poll(3, 13, t=2), final(10, 11, 12, 13)))
     recorded.given_up[P] = given_up
     assert poll_order(recorded).count == violations
 

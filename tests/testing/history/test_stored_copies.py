@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftmq.testing.history.history import FOREIGN, RESTORED, SOURCE, STANDBY
-from raftmq.testing.history.jsonl_recorder import from_events
+from raftmq.testing.history.jsonl_recorder import history_from_events
 from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.stored_copies import promotion, restore, retention
 from tests.testing.history.events import final, history
@@ -19,7 +19,7 @@ CHECKS = {SOURCE: retention, RESTORED: restore, STANDBY: promotion}
 def check(cluster: str, **changes: Any) -> dict[str, Findings]:
     """Return the findings for each cluster, of which one has `changes`."""
     held = [contents(name, **(changes if name == cluster else {})) for name in CHECKS]
-    events = from_events(history(bulk(), final(*RECORDS.values()), *held))
+    events = history_from_events(history(bulk(), final(*RECORDS.values()), *held))
     return {name: run(events) for name, run in CHECKS.items()}
 
 

@@ -18,10 +18,10 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.reassignment_driver import Operations
 from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault
 from raftmq.testing.sim.simulation import Result, Simulation, finish
 from raftmq.testing.sim.workloads.workload import ProducerPlan
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 PAIRS = tuple((a, b) for a in (1, 2, 3) for b in (1, 2, 3) if a != b)
@@ -56,7 +56,7 @@ def small_plan(seed: int) -> Plan:
     )
 
 
-def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
+def link_graphs(seed: int = 0, how: CutMode = CutMode.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
     """Run one simulation for each of the 64 combinations of cut links between three nodes, or for every `every`-th one.
 
     The links stay cut for the whole fault injection phase.
@@ -90,7 +90,7 @@ def install_points(
     and the moment at which its log starts where theirs do. One of the other nodes sends the snapshot, and both keep
     deleting old entries.
     """
-    down = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
+    down = ScheduledFault(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
     plan = replace(
         small_plan(seed),
         safety=8 * ELECTION_MS * 1000,
@@ -145,7 +145,7 @@ def die(simulation: Simulation, node: SimNode) -> None:
     if node.process is not None:
         node.kill()
         node.store.crash()
-        simulation.cluster.agenda.after(100_000, simulation.cluster.start_again, node)
+        simulation.cluster.agenda.after(100_000, simulation.cluster.restart_if_stopped, node)
 
 
 def kill(simulation: Simulation, node: SimNode) -> None:
@@ -153,7 +153,7 @@ def kill(simulation: Simulation, node: SimNode) -> None:
     if node.process is not None:
         node.kill()
         node.store.kill()
-        simulation.cluster.agenda.after(100_000, simulation.cluster.start_again, node)
+        simulation.cluster.agenda.after(100_000, simulation.cluster.restart_if_stopped, node)
 
 
 def cancel(simulation: Simulation, _node: SimNode) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.client.queue_admin import QueueSettings
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault
 from raftmq.testing.sim.workloads.queue_workload import TENDING, QueuePlan
 from tests.testing.sim.exhaustive_scenarios import small_plan
 
@@ -24,7 +24,7 @@ def dense(seed: int, **settings: Any) -> Plan:
     )  # fmt: skip
     plan = small_plan(seed)
     steps = [
-        Step(300_000 + number * 350_000, kind, 200_000, (seed * 7 + number, 1, number))
+        ScheduledFault(300_000 + number * 350_000, kind, 200_000, (seed * 7 + number, 1, number))
         for number, kind in enumerate(("kill", "transfer", "isolate", "transfer", "lossy_calls"))
     ]
     retention = replace(plan.retention, trim_ms=60)

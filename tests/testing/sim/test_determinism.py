@@ -11,7 +11,7 @@ from functools import cache
 import pytest
 
 from raftmq.client.types import RecordReceipt
-from raftmq.testing.sim.models.client_history import Oracle, Send
+from raftmq.testing.sim.models.client_history import OperationRecorder, Send
 from raftmq.testing.sim.scenarios.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.workloads.queue_workers import QueueWorkers
@@ -94,13 +94,13 @@ def test_simulation_trace_hash_changes_with_the_log_positions_acked_to_producers
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     before = run_plan(small_plan(1)).digest
-    sent = Oracle.note_send_succeeded
+    sent = OperationRecorder.note_send_succeeded
 
-    def sending(self: Oracle, send: Send, receipt: RecordReceipt) -> None:
+    def sending(self: OperationRecorder, send: Send, receipt: RecordReceipt) -> None:
         sent(self, send, receipt)
         send.log_index += 1
 
-    monkeypatch.setattr(Oracle, "note_send_succeeded", sending)
+    monkeypatch.setattr(OperationRecorder, "note_send_succeeded", sending)
     assert run_plan(small_plan(1)).digest != before
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.testing.sim.exhaustive_scenarios import (
     Happens,
     cancel,
@@ -28,8 +28,8 @@ PARTS = 5
 
 
 @pytest.mark.parametrize("every", [16, WHOLE])
-@pytest.mark.parametrize("how", [Cut.DROP, Cut.HOLD])
-def test_cluster_recovers_from_every_combination_of_broken_links(how: Cut, every: int) -> None:
+@pytest.mark.parametrize("how", [CutMode.DROP, CutMode.HOLD])
+def test_cluster_recovers_from_every_combination_of_broken_links(how: CutMode, every: int) -> None:
     results = list(link_graphs(how=how, every=every))
     assert len(results) == -(-64 // every)
     assert [(graph, result.error) for graph, result in results if not result.passed] == []

@@ -12,9 +12,12 @@ from typing import NamedTuple
 
 import pytest
 
+from raftmq.core.partition.queues.state_machine import Queues
+from raftmq.node.monitoring.queue_sampler import QueueSampler
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.queues.maintenance import QueueMaintenance
 from raftmq.node.wiring import NodeCore
-from raftmq.server.observe.exposition import render
+from raftmq.server.observe.exposition import render_metrics
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.settings import QueueSettings
@@ -55,7 +58,7 @@ def measure(cluster: SimCluster) -> Cost:
 
     async def scrape_node(parts: NodeParts) -> None:
         with tracing() as calls:
-            render(collect(parts))
+            render_metrics(collect(parts))
         scrape.extend(calls)
 
     for node in cluster.nodes.values():
@@ -98,8 +101,13 @@ def test_idle_queue_stays_within_its_budget_of_bytecode_steps(costs: tuple[Cost,
 
 def test_no_background_task_visits_an_idle_queue(costs: tuple[Cost, Cost]) -> None:
     called = {call.function for call in costs[1].idle}
-    assert {"QueueMaintenance._take_due", "LogMaintenance._trim", "Activity.sample"} <= called
-    assert not {"QueueMaintenance._maintain", "Activity._read", "Queues.needed_from"} & called
+    assert {
+        "QueueMaintenance._take_due_partitions",
+        "LogMaintenance._trim_due_partitions",
+        "ActivitySampler.sample",
+    } <= called
+    visits = (QueueMaintenance._maintain, QueueSampler._read, Queues.first_needed_offset)
+    assert not {visit.__qualname__ for visit in visits} & called
 
 
 def test_metrics_scrape_executes_a_bounded_number_of_bytecode_instructions_per_queue(costs: tuple[Cost, Cost]) -> None:

@@ -132,7 +132,7 @@ def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_ba
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool
 ) -> None:
     """The handler has already seen the later messages by then, and all of them are redelivered."""
-    call = Settler._call
+    call = Settler._call_with_retries
     lost = list[Any]()
 
     async def losing(self: Settler, method: Any, request: Any) -> Any:
@@ -148,8 +148,8 @@ def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_ba
             with pytest.raises(LeaseExpired, match="the same key was not acknowledged"):
                 await message.ack()
 
-    monkeypatch.setattr(Settler, "_call", losing)
-    monkeypatch.setattr(Settler, "take_acks", lambda _: [])
+    monkeypatch.setattr(Settler, "_call_with_retries", losing)
+    monkeypatch.setattr(Settler, "take_acks_to_piggyback", lambda _: [])
     assert [offset for offset, _ in handled(cluster, "aaa", handle, lease_ms=2_000)] == [0, 1, 2, 0, 1, 2]
 
 

@@ -79,5 +79,5 @@ def test_recovery_from_majority_loss_keeps_entries_committed_on_survivors(seed: 
         for number in lost:
             repair(cluster, number)
         for one in (CONTROLLER_GROUP, group):
-            cluster.until(lambda one=one: len({cluster.group(n, one).end_chain for n in cluster.nodes}) == 1)  # type: ignore[misc]
+            cluster.until(lambda one=one: len({cluster.group(n, one).end_chain_hash for n in cluster.nodes}) == 1)  # type: ignore[misc]
         cluster.until(lambda: len(cluster.node_core(cluster.leader()).replicas.in_sync(group)) == count)

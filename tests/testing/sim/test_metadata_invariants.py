@@ -12,7 +12,7 @@ from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.testing.sim.scenarios.scenario_generator import Step
+from raftmq.testing.sim.scenarios.scenario_generator import ScheduledFault
 from raftmq.testing.sim.simulation import Result, run_plan
 from raftmq.testing.sim.world import memory_store
 from tests.testing.sim import expect_clean
@@ -25,7 +25,7 @@ Patch = pytest.MonkeyPatch
 
 def run(seed: int) -> Result:
     """Run a plan that creates and deletes topics, while nodes restart and leaders change."""
-    steps = [Step(300_000 + 900_000 * number, "kill", 200_000, (number, 0, 0)) for number in range(3)]
+    steps = [ScheduledFault(300_000 + 900_000 * number, "kill", 200_000, (number, 0, 0)) for number in range(3)]
     return run_plan(replace(small_plan(seed), churn=True, safety=3_000_000, steps=steps))
 
 
@@ -67,7 +67,7 @@ def report_older_terms(patch: Patch) -> None:
 
 def freeze_boot_count(patch: Patch) -> None:
     """A node's boot count stays at 1 after a restart."""
-    patch.setattr(memory_store, "next_boot", lambda mark, boot: BootCount(1))
+    patch.setattr(memory_store, "next_boot_count", lambda mark, boot: BootCount(1))
 
 
 BUGS: list[tuple[Callable[[Patch], None], str]] = [

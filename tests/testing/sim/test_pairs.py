@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.testing.sim.pairs import feature_catalog
 from raftmq.testing.sim.pairs import runner as run
-from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES, Feature, pair_state, pairs_of
+from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES, Feature, pair_coverage_name, pairs_of
 from raftmq.testing.sim.pairs.feature_selection import PairPlan
 from raftmq.testing.sim.scenarios.scenario_generator import Plan, draw
 from raftmq.testing.sim.simulation import run_plan, run_seed
@@ -23,7 +23,9 @@ RUNS_MAX = 40
 def drawn_pairs() -> dict[int, set[str]]:
     """Return the pairs that each pair seed draws."""
     plans = {seed: draw(seed).pairs for seed in range(SEEDS)}
-    return {seed: set(map(pair_state, pairs_of(plan.features))) for seed, plan in plans.items() if plan is not None}
+    return {
+        seed: set(map(pair_coverage_name, pairs_of(plan.features))) for seed, plan in plans.items() if plan is not None
+    }
 
 
 @pytest.mark.timeout(1_200)  # It simulates dozens of runs, beside tests that start real nodes.

@@ -40,7 +40,9 @@ def test_partitions_accept_writes_while_the_controller_has_no_quorum() -> None:
         for node in [*(node for node in simulated.nodes if node not in held_by), held_by[-1]]:
             cluster.kill(node)
         cluster.pass_time(5)
-        assert not any(cluster._leads(node, "", 0) for node in simulated.nodes), "two of its five voters are left"
+        assert not any(cluster._is_partition_leader(node, "", 0) for node in simulated.nodes), (
+            "two of its five voters are left"
+        )
         cluster.run(place_orders(cluster.client(), partitions=1, count=3))
 
 

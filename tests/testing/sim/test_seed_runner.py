@@ -58,7 +58,7 @@ def test_simulator_code_fingerprint_covers_every_module_that_a_simulation_import
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     files = {Path(line) for line in done.stdout.splitlines()}
     assert len(files) > 100
-    assert files - set(seed_runner.sources()) == set()
+    assert files - set(seed_runner.simulated_source_files()) == set()
 
 
 def test_saved_simulation_results_are_discarded_when_the_code_changes(file: Path) -> None:

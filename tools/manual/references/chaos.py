@@ -40,7 +40,7 @@ def reference_page() -> str:
         blocks += [f"## {title}", _prose(model.__doc__), _keys(model)]
     blocks.append("## Workloads")
     for name, model in experiment.VARIANTS["workloads"].items():
-        brought = ", ".join(f"`{one}`" for one in experiment.properties_of(cast(Any, model)(workload=name)))
+        brought = ", ".join(f"`{one}`" for one in experiment.workload_properties(cast(Any, model)(workload=name)))
         blocks += [f"### Workload `{name}`", _prose(model.__doc__), _keys(model, {"workload"})]
         blocks.append(f"With its defaults, it adds the properties {brought}." if brought else "")
     blocks += ["## Faults", "Every fault has these keys.", _keys(fault_schema.Timed), "These are the keys of `repeat`."]

@@ -10,7 +10,7 @@ from typing import Any
 
 import raftmq.client
 from raftmq.client import blocking
-from raftmq.client._net.router import ClientPart
+from raftmq.client._net.router import AdminApiBase
 from raftmq.sim import Cluster
 from tools.manual.markdown import page
 from tools.manual.references.python_objects import describe
@@ -25,7 +25,7 @@ _MAIN = (
 
 def pages() -> dict[str, str]:
     main = [getattr(raftmq.client, name) for name in _MAIN]
-    parts = [part for part in ClientPart.__subclasses__() if _is_public(part)]
+    parts = [part for part in AdminApiBase.__subclasses__() if _is_public(part)]
     facades = [value for name in blocking.__all__ if _is_public(value := getattr(blocking, name))]
     exported = [value for name in raftmq.client.__all__ if inspect.isclass(value := getattr(raftmq.client, name))]
     types = _with_named_types([*exported, *parts]) - {*main, *parts}

@@ -19,11 +19,11 @@ from typing import Any
 
 import kubernetes_api as api
 
-from raftmq.cli.backup_location import BackupLocation, command_errors, open_bucket
+from raftmq.cli.backup_location import BackupLocation, open_bucket, translate_backup_errors
 from raftmq.cli.command_runner import explain_error
 from raftmq.cli.run_node import local_node_id
 from raftmq.config import ClusterConfig, load
-from raftmq.node.backup.bucket.layout import choose
+from raftmq.node.backup.bucket.layout import choose_restore_point
 from raftmq.node.backup.bucket.objects import list_points
 from raftmq.node.backup.restore_writer import new_restore_id
 
@@ -52,8 +52,8 @@ def plan(config: ClusterConfig, running: Any) -> None:
         raise SystemExit("restored users keep their passwords: name the old release's Secret in admin.existingSecret")
     location = BackupLocation(URL, os.environ.get("RESTORE_AT"), os.environ.get("RESTORE_POINT"))
     try:
-        with command_errors():
-            point = choose(asyncio.run(list_points(open_bucket(URL))), location.at_ms(), location.point)
+        with translate_backup_errors():
+            point = choose_restore_point(asyncio.run(list_points(open_bucket(URL))), location.at_ms(), location.point)
     except Exception as error:  # noqa: BLE001  every error gets a message and an exit code
         sys.exit(explain_error(error))
     ticket = json.dumps({"point": point.id, "restore_id": new_restore_id()})

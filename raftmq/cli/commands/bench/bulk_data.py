@@ -18,7 +18,7 @@ from raftmq.cli.exit_codes import CommandError
 from raftmq.client import BatchReceipt, Client, NewRecord
 from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.log_entry import LogEntry, seal
+from raftmq.core.records.log_entry import LogEntry, build_entry
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def _append_copies(store: Store, row: ReplicaRow, total: int) -> None:
 def _copied_entries(batch: LogEntry, last: LogEntry) -> Iterator[LogEntry]:
     """Yield log entries that follow `last`, each with the records of `batch`."""
     for index in count(last.index + 1):
-        last = seal(
+        last = build_entry(
             previous_chain=last.chain,
             index=LogIndex(index),
             term=last.term,

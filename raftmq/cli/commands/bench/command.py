@@ -23,7 +23,7 @@ from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import restart
 from raftmq.cli.commands.bench.scale import scale
-from raftmq.cli.commands.bench.single_requests import CallsBenchmark
+from raftmq.cli.commands.bench.single_requests import SingleRequestBenchmark
 from raftmq.cli.commands.bench.soak import soak
 from raftmq.cli.commands.bench.suite import everything
 from raftmq.cli.commands.bench.typical_app import plain
@@ -35,7 +35,7 @@ app = typer.Typer(
 app.command()(benchmark_command(plain, without=("tls", "chart")))
 for benchmark in (produce, consume, end_to_end, latency):
     app.command()(benchmark_command(benchmark))
-app.command("calls")(benchmark_command(CallsBenchmark))
+app.command("calls")(benchmark_command(SingleRequestBenchmark))
 app.command("queue")(benchmark_command(QueueBenchmark))
 app.command()(benchmark_command(failover, kills_nodes=True))
 app.command()(benchmark_command(idle, without=("chart",)))

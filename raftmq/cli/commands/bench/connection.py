@@ -18,7 +18,7 @@ from raftmq.cli.commands.bench.load_processes import client_certificate
 from raftmq.cli.commands.bench.machine_baseline import OPTIONS
 from raftmq.client import Client
 from raftmq.client._net.connection import NodeChannel, parse_addresses
-from raftmq.client._net.login import Metadata, session_of
+from raftmq.client._net.login import Metadata, create_session
 from raftmq.common import rpc_methods
 from raftmq.common.tls.client import Credentials, open_channel
 from raftmq.v1 import broker_pb2
@@ -50,7 +50,7 @@ async def _auth_metadata(address: str) -> Metadata | None:
     if (file := client_certificate()) is None:
         return None
     credentials = Credentials(file)
-    session = session_of("", None, None, None, credentials)
+    session = create_session("", None, None, None, credentials)
     node = NodeChannel(parse_addresses(address)[0], session, credentials)
     try:
         # The client logs in if the node requires it.

@@ -9,10 +9,10 @@ import typer
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, PartitionsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import ConsumeLoad, LoadSettings
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 from raftmq.client import Acks
 from raftmq.testing import statistics
 from raftmq.testing.charts import Line, Panel
@@ -34,7 +34,7 @@ def consume(
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, consumers: int) -> Result:
+async def measure(cluster: BenchCluster, floors: Baselines, setting: LoadSettings, consumers: int) -> Result:
     topic = await cluster.create_topic("consume", setting.partitions)
     await produce.load(cluster, setting, topic.name)
     ends = await cluster.high_watermarks(topic.name)
@@ -55,11 +55,11 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, 
         benchmark="consume",
         setting=(
             f"{stored:,} records of {setting.size:,} B in batches of {setting.batch:,}, freshly written, "
-            f"{plural(setting.partitions, 'partition')}, {plural(consumers, 'consumer')}"
+            f"{format_count(setting.partitions, 'partition')}, {format_count(consumers, 'consumer')}"
         ),
         figures=(
             Figure("read", rate, "records/s"),
-            Figure("", rate * setting.size / MEGABYTE, "MB/s", floors.stream_megabytes),
+            Figure("", rate * setting.size / MEGABYTE, "MB/s", floors.stream_megabyte_rate),
         ),
         usage=usage,
         checks=(Check("all read", read == stored, f"{stored:,} there, {read:,} read"),),

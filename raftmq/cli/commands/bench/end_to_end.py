@@ -21,12 +21,12 @@ from raftmq.cli.commands.bench.harness import (
 )
 from raftmq.cli.commands.bench.load_generators import ConsumeLoad, ConsumeResults, LoadSettings, ProduceResults
 from raftmq.cli.commands.bench.load_processes import run_workers
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 from raftmq.client import Acks
 from raftmq.testing import statistics
 from raftmq.testing.charts import Line, Panel
@@ -50,27 +50,27 @@ def end_to_end(
     return lambda cluster, floors: measure(cluster, floors, setting, consumers)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, consumers: int) -> Result:
+async def measure(cluster: BenchCluster, floors: Baselines, setting: LoadSettings, consumers: int) -> Result:
     topic = await cluster.create_topic("end-to-end", setting.partitions)
-    produced, read, usage = await _load(cluster, setting, topic.name, consumers)
+    produced, read, usage = await _run_produce_and_consume(cluster, setting, topic.name, consumers)
     first = read[0]
     checks = await produce.check_produced_records(cluster, topic.name, produced)
     stored = sum((await cluster.high_watermarks(topic.name)).values())
     await cluster.drop_topic(topic.name)
     return Result(
         benchmark="end-to-end",
-        setting=f"{setting}, {plural(consumers, 'consumer')} reading along",
+        setting=f"{setting}, {format_count(consumers, 'consumer')} reading along",
         figures=(
             *produce.rates(produced, setting.size, floors),
             Figure("read by each consumer", statistics.rate(first.samples, produced.began), "records/s"),
         ),
         latencies=(
-            Latency("acknowledgement", statistics.latencies(produced.samples)),
-            Latency("end-to-end latency", statistics.latencies(first.samples)),
+            Latency("acknowledgement", statistics.latency_percentiles(produced.samples)),
+            Latency("end-to-end latency", statistics.latency_percentiles(first.samples)),
         ),
         usage=usage,
         checks=(*checks, check_all_read(stored, read)),
-        panels=_panels(produced, first),
+        panels=_chart_panels(produced, first),
         payload_bytes=produced.acknowledged * setting.size,
     )
 
@@ -81,7 +81,7 @@ def check_all_read(stored: int, read: Sequence[ConsumeResults]) -> Check:
     return Check("all read", all(count == stored for count in counts), f"{stored:,} there, read: {counts}")
 
 
-async def _load(
+async def _run_produce_and_consume(
     cluster: BenchCluster, setting: LoadSettings, topic: str, consumers: int
 ) -> tuple[ProduceResults, list[ConsumeResults], Sequence[Usage]]:
     starts = dict.fromkeys(range(setting.partitions), 0)
@@ -97,7 +97,7 @@ async def _load(
         return produced, [await reader.outcome() for reader in readers], usage
 
 
-def _panels(produced: ProduceResults, read: ConsumeResults) -> tuple[Panel, ...]:
+def _chart_panels(produced: ProduceResults, read: ConsumeResults) -> tuple[Panel, ...]:
     throughput, latency = produce.panels(produced)
     reading = Line("read", statistics.throughput(read.samples, produced.began))
     return (

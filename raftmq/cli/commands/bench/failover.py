@@ -15,7 +15,7 @@ from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import BatchOption, Benchmark, SizeOption
 from raftmq.cli.commands.bench.load_generators import LoadSettings, ProduceLoad, ProduceResults
 from raftmq.cli.commands.bench.load_processes import Worker, run_workers
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.client import Acks, TopicDescription
@@ -43,7 +43,7 @@ class Victim(Enum):
 
 
 @frozen
-class Kill:
+class KillTimeline:
     """The timeline of one kill, in seconds of CLOCK_MONOTONIC."""
 
     killed_at: float
@@ -65,15 +65,15 @@ def failover(
 
 
 async def measure(
-    cluster: BenchCluster, _floors: Floors, kills: int, victim: Victim, *, size: int, batch: int
+    cluster: BenchCluster, _floors: Baselines, kills: int, victim: Victim, *, size: int, batch: int
 ) -> Result:
-    cluster.require_own()
+    cluster.require_own_cluster()
     topic = await cluster.create_topic("failover", 1)
     setting = LoadSettings(1, 1, size, batch, IN_FLIGHT, Acks.ALL, None, None)
     load = ProduceLoad(cluster.addresses, topic.name, (0,), setting, pause_seconds=PAUSE_SECONDS)
     async with run_workers([load]) as (worker,):
         worker.begin()
-        events = await _kill_often(cluster, topic.name, kills, victim, worker)
+        events = await _kill_repeatedly(cluster, topic.name, kills, victim, worker)
         worker.end()
         produced = await worker.outcome()
     checks = await produce.check_produced_records(cluster, topic.name, produced)
@@ -93,41 +93,41 @@ async def measure(
         latencies=(
             Latency("produce pause after the kill", at_kill),
             Latency("produce pause when the node rejoins", at_return),
-            Latency("acknowledgement, including failovers", statistics.latencies(produced.samples)),
+            Latency("acknowledgement, including failovers", statistics.latency_percentiles(produced.samples)),
         ),
         checks=(*checks, Check("the cluster recovered from every kill", len(events) == kills, f"{len(events)} kills")),
         panels=produce.panels(produced),
     )
 
 
-def ack_gap_percentiles(produced: ProduceResults, events: Sequence[Kill]) -> tuple[Percentiles, Percentiles]:
+def ack_gap_percentiles(produced: ProduceResults, events: Sequence[KillTimeline]) -> tuple[Percentiles, Percentiles]:
     """Return percentiles of the longest gap in produce acknowledgements after each kill, and after each restart."""
     at_kill = [statistics.longest_pause(produced.samples, event.killed_at, event.restarted_at) for event in events]
     at_return = [statistics.longest_pause(produced.samples, event.restarted_at, event.settled_at) for event in events]
     return statistics.percentiles(at_kill), statistics.percentiles(at_return)
 
 
-async def _kill_often(
+async def _kill_repeatedly(
     cluster: BenchCluster, topic: str, kills: int, victim: Victim, worker: Worker[ProduceResults]
-) -> list[Kill]:
+) -> list[KillTimeline]:
     generator = random.Random(kills)
     events = []
     for _ in range(kills):
         description = await cluster.wait_in_sync(topic)
         await asyncio.sleep(QUIET_SECONDS + generator.random())
-        node = _choose(description, victim)
+        node = _choose_victim_node(description, victim)
         killed_at = time.monotonic()
         await cluster.own_cluster.kill(node)
         await asyncio.sleep(DOWN_SECONDS)
         restarted_at = time.monotonic()
         await cluster.own_cluster.start(node)
         await cluster.wait_in_sync(topic)
-        events.append(Kill(killed_at, restarted_at, time.monotonic()))
+        events.append(KillTimeline(killed_at, restarted_at, time.monotonic()))
         worker.raise_if_dead()
     return events
 
 
-def _choose(topic: TopicDescription, victim: Victim) -> NodeId:
+def _choose_victim_node(topic: TopicDescription, victim: Victim) -> NodeId:
     partition = topic.partitions[0]
     assert partition.leader is not None
     if victim is Victim.LEADER:

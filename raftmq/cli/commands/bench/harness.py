@@ -16,7 +16,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import DEFAULT_CONFIG, BootstrapOption, ConfigOption, JsonOption, Target, run
 from raftmq.cli.commands.bench import machine_baseline
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster
 from raftmq.cli.commands.produce import AcksName
@@ -78,11 +78,11 @@ AcksOption = Annotated[
     ),
 ]
 
-Benchmark = Callable[[BenchCluster, Floors], Awaitable[Result]]
+Benchmark = Callable[[BenchCluster, Baselines], Awaitable[Result]]
 
 
 @dataclass(frozen=True)  # its fields become options of every benchmark command
-class Setup:
+class CommonBenchOptions:
     """These options, common to all benchmarks, say where a benchmark runs and where its result goes."""
 
     cluster: ClusterOption = False
@@ -106,7 +106,7 @@ class Setup:
         return beside if beside.is_dir() else Path()
 
 
-def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
+def run_benchmark(setup: CommonBenchOptions, benchmark: Benchmark) -> None:
     """Measure the machine's raw gRPC and disk performance, run `benchmark` and print its result. Exits with code 1 if a
     check fails.
     """
@@ -134,33 +134,35 @@ def benchmark_command(
 ) -> Callable[..., None]:
     """Turn a function that returns a benchmark into a command.
 
-    The command has the options of `function` and those of `Setup`, except `without`. With `kills_nodes`, it runs only
-    on its own cluster, and checks that before it measures anything.
+    The command has the options of `function` and those of `CommonBenchOptions`, except `without`. With `kills_nodes`,
+    it runs only on its own cluster, and checks that before it measures anything.
     """
     parameters = inspect.signature(function).parameters
 
     @functools.wraps(function, updated=())  # it may be a class
     def command(**options: Any) -> None:
-        setup = Setup(**{name: value for name, value in options.items() if name not in parameters})
+        setup = CommonBenchOptions(**{name: value for name, value in options.items() if name not in parameters})
         if kills_nodes and not setup.cluster:
             complaint = "this benchmark kills nodes, so it only runs on a cluster that it starts itself"
             raise typer.BadParameter(complaint, param_hint="--cluster")
         run_benchmark(setup, function(**{name: options[name] for name in parameters}))
 
-    shared = [option for name, option in inspect.signature(Setup).parameters.items() if name not in without]
+    shared = [
+        option for name, option in inspect.signature(CommonBenchOptions).parameters.items() if name not in without
+    ]
     before = [option for option in shared if option.name in ("cluster", "tls")]
-    hints = get_type_hints(Setup, include_extras=True) | get_type_hints(function, include_extras=True)
+    hints = get_type_hints(CommonBenchOptions, include_extras=True) | get_type_hints(function, include_extras=True)
     command.__annotations__ = {name: hint for name, hint in hints.items() if name not in ("return", *without)}
     command.__signature__ = inspect.Signature([*before, *parameters.values(), *shared[len(before) :]])  # type: ignore[attr-defined]
     return command
 
 
-async def measure_floor(directory: Path, seconds: float) -> Floors:
+async def measure_floor(directory: Path, seconds: float) -> Baselines:
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
     return await machine_baseline.measure(directory, seconds)
 
 
-async def run_on_cluster(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
+async def run_on_cluster(setup: CommonBenchOptions, benchmark: Benchmark, floors: Baselines) -> Result:
     """Run one benchmark on the cluster that `setup` selects."""
     with output.notices.status("running"):
         async with bench_cluster(setup.target, setup.directory if setup.cluster else None, tls=setup.tls) as cluster:

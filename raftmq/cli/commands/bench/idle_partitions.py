@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from raftmq.cli.commands.bench.harness import Benchmark, SecondsOption
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage, watch_processes
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
@@ -28,7 +28,7 @@ def idle(
     return lambda cluster, floors: measure(cluster, floors, partitions, seconds)
 
 
-async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, seconds: float) -> Result:
+async def measure(cluster: BenchCluster, _floors: Baselines, partitions: int, seconds: float) -> Result:
     """Run the idle benchmark. Raises CommandError if the nodes do not run on this machine."""
     if not cluster.processes:
         raise CommandError("this benchmark measures the nodes' processes, so they must run on this machine")
@@ -44,7 +44,11 @@ async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, secon
     figures = [*_busiest_node_figures(usage), Figure("time to create all partitions and elect leaders", created, "s")]
     if cluster.is_own:
         figures.append(
-            Figure("time to re-elect all leaders after SIGKILL of a node", await _fail_one(cluster, topic.name), "s")
+            Figure(
+                "time to re-elect all leaders after SIGKILL of a node",
+                await _measure_failover_time(cluster, topic.name),
+                "s",
+            )
         )
     await cluster.drop_topic(topic.name)
     return Result(
@@ -64,7 +68,7 @@ def _busiest_node_figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
     )
 
 
-async def _fail_one(cluster: BenchCluster, topic: str) -> float:
+async def _measure_failover_time(cluster: BenchCluster, topic: str) -> float:
     """Kill a node, and return the seconds until other nodes lead all of its partitions."""
     node = NodeId(cluster.own_cluster.nodes[-1])
     began = time.monotonic()

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from raftmq.cli.commands.bench.connection import connect
 from raftmq.cli.commands.bench.harness import AcksOption, Benchmark, SecondsOption, SizeOption
-from raftmq.cli.commands.bench.load_processes import Signals
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.load_processes import ControlChannel
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
 from raftmq.cli.commands.produce import AcksName
@@ -40,7 +40,7 @@ class SequentialLoad:
     acks: Acks
     seconds: float
 
-    async def run(self, signals: Signals) -> LatencySamples:
+    async def run(self, signals: ControlChannel) -> LatencySamples:
         results = LatencySamples()
         value = os.urandom(self.size)
         async with (
@@ -64,7 +64,7 @@ def latency(seconds: SecondsOption = 10, size: SizeOption = 100, acks: AcksOptio
     return lambda cluster, floors: measure(cluster, floors, size, Acks[acks.name], seconds)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, size: int, acks: Acks, seconds: float) -> Result:
+async def measure(cluster: BenchCluster, floors: Baselines, size: int, acks: Acks, seconds: float) -> Result:
     topic = await cluster.create_topic("latency", 1)
     load = SequentialLoad(cluster.addresses, topic.name, size, acks, seconds)
     (results,), usage = await cluster.run({"producer": load})
@@ -75,7 +75,7 @@ async def measure(cluster: BenchCluster, floors: Floors, size: int, acks: Acks, 
         setting=f"{seconds:g} s, {size:,} B, acks={acks.name.lower()}, one record in flight",
         figures=(Figure("acknowledged", statistics.rate(results.samples, results.began), "records/s"),),
         latencies=(
-            Latency("acknowledgement", statistics.latencies(results.samples), floors.durable_call),
+            Latency("acknowledgement", statistics.latency_percentiles(results.samples), floors.durable_write_latency),
             Latency("part spent in the leader's queue", statistics.percentiles(results.queue)),
             Latency("part until the leader's fsync", statistics.percentiles(results.sync)),
             Latency("part until the followers have it", statistics.percentiles(results.replication)),

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftmq.cli.commands.bench.connection import connect
-from raftmq.cli.commands.bench.load_processes import Signals
-from raftmq.cli.output import plural
+from raftmq.cli.commands.bench.load_processes import ControlChannel
+from raftmq.cli.output import format_count
 from raftmq.client import Acks, BatchReceipt, Consumer, NewRecord, Producer, RecordReceipt, TopicDescription
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Outcome, RaftmqError
@@ -82,8 +82,8 @@ class LoadSettings:
             else ("one record at a time")
         )
         return (
-            f"{how_long}, {self.size:,} B, acks={self.acks.name.lower()}, {plural(self.partitions, 'partition')}, "
-            f"{plural(self.producers, 'producer')}, {batches}"
+            f"{how_long}, {self.size:,} B, acks={self.acks.name.lower()}, "
+            f"{format_count(self.partitions, 'partition')}, {format_count(self.producers, 'producer')}, {batches}"
         )
 
     def loads(self, addresses: str, topic: TopicDescription) -> list[ProduceLoad]:
@@ -116,7 +116,7 @@ class ProduceLoad:
     pause_seconds: float = 0.0
     """The pause between two batches for a partition, which makes the load deliberately light."""
 
-    async def run(self, signals: Signals) -> ProduceResults:
+    async def run(self, signals: ControlChannel) -> ProduceResults:
         acks = self.setting.acks
         # Without idempotence, the client sends one batch at a time, so that a retry cannot reorder records.
         window = self.setting.in_flight if acks in (Acks.ALL, Acks.QUORUM) else None
@@ -124,7 +124,7 @@ class ProduceLoad:
             connect(self.addresses) as client,
             client.producer(self.topic, acks=acks, buffer_bytes=BUFFER_BYTES, max_in_flight=window) as producer,
         ):
-            feeding = _Feeder(self, producer, signals)
+            feeding = _ProducerFeeder(self, producer, signals)
             await signals.wait_for_start()
             await feeding.feed_all()
         return feeding.produced
@@ -146,18 +146,20 @@ def _even_share(total: int, position: int, shares: int) -> int:
     return total // shares + (position < total % shares)
 
 
-class _Feeder:
-    def __init__(self, plan: ProduceLoad, producer: Producer, signals: Signals) -> None:
+class _ProducerFeeder:
+    def __init__(self, plan: ProduceLoad, producer: Producer, signals: ControlChannel) -> None:
         self.produced = ProduceResults()
         self._plan = plan
         self._setting = setting = plan.setting
         self._producer = producer
         self._signals = signals
-        self._left = plan.records
+        self._records_left = plan.records
         self._last_batch: BatchReceipt | None = None
-        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
-        self._heads = [os.urandom(setting.size - STAMP.size) for _ in range(VARIANTS)]
-        self._tails = [[NewRecord(os.urandom(setting.size)) for _ in range(setting.batch - 1)] for _ in range(VARIANTS)]
+        self._in_flight_slots = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._stamped_value_padding = [os.urandom(setting.size - STAMP.size) for _ in range(VARIANTS)]
+        self._filler_records = [
+            [NewRecord(os.urandom(setting.size)) for _ in range(setting.batch - 1)] for _ in range(VARIANTS)
+        ]
 
     async def feed_all(self) -> None:
         self.produced.began = time.monotonic()
@@ -170,11 +172,11 @@ class _Feeder:
         """Return how many records may be sent now, or 0 once the workload's duration or record count is used up."""
         if self._signals.ending.is_set():
             return 0
-        if self._left is None:
+        if self._records_left is None:
             seconds = self._setting.seconds
             return 0 if seconds is not None and time.monotonic() - self.produced.began >= seconds else wanted
-        taken = min(wanted, self._left)
-        self._left -= taken
+        taken = min(wanted, self._records_left)
+        self._records_left -= taken
         return taken
 
     async def _feed_batches(self, partition: int) -> None:
@@ -182,15 +184,15 @@ class _Feeder:
         turn = partition
         while True:
             await slots.acquire()
-            await self._slots.acquire()
+            await self._in_flight_slots.acquire()
             count = self._take_send_quota(self._setting.batch)
             if not count:
-                self._slots.release()
+                self._in_flight_slots.release()
                 return
             turn += 1
             enqueued_at = time.monotonic_ns()
-            head = NewRecord(STAMP.pack(enqueued_at) + self._heads[turn % VARIANTS])
-            records = [head, *self._tails[turn % VARIANTS][: count - 1]]
+            head = NewRecord(STAMP.pack(enqueued_at) + self._stamped_value_padding[turn % VARIANTS])
+            records = [head, *self._filler_records[turn % VARIANTS][: count - 1]]
             future = await self._producer.enqueue_batch(records, partition)
             future.add_done_callback(partial(self._on_batch_settled, partition, count, enqueued_at / 1e9, slots))
             if self._plan.pause_seconds:
@@ -205,7 +207,7 @@ class _Feeder:
         future: asyncio.Future[BatchReceipt],
     ) -> None:
         slots.release()
-        self._slots.release()
+        self._in_flight_slots.release()
         if future.cancelled() or future.exception() is not None:
             self.produced.fail(None if future.cancelled() else future.exception(), count)
         else:
@@ -215,13 +217,13 @@ class _Feeder:
         turn = partition
         while self._take_send_quota(1):
             turn += 1
-            value = STAMP.pack(time.monotonic_ns()) + self._heads[turn % VARIANTS]
+            value = STAMP.pack(time.monotonic_ns()) + self._stamped_value_padding[turn % VARIANTS]
             future = await self._producer.enqueue(value, partition=partition)
-            future.add_done_callback(self._record_settled)
+            future.add_done_callback(self._on_record_settled)
             if turn % 64 == 0:
                 await asyncio.sleep(self._plan.pause_seconds)
 
-    def _record_settled(self, future: asyncio.Future[RecordReceipt]) -> None:
+    def _on_record_settled(self, future: asyncio.Future[RecordReceipt]) -> None:
         if future.cancelled() or future.exception() is not None:
             self.produced.fail(None if future.cancelled() else future.exception(), 1)
             return
@@ -257,7 +259,7 @@ class ConsumeLoad:
     ends: Mapping[int, int] | None = None
     """The exclusive end offsets. If None, they arrive with the stop signal, and the reader continues until then."""
 
-    async def run(self, signals: Signals) -> ConsumeResults:
+    async def run(self, signals: ControlChannel) -> ConsumeResults:
         consumed = ConsumeResults()
         async with connect(self.addresses) as client:
             await signals.wait_for_start()
@@ -281,7 +283,7 @@ async def _read(consumer: Consumer, consumed: ConsumeResults) -> None:
 
 
 async def _read_until_signalled(
-    reading: asyncio.Task[None], signals: Signals, consumed: ConsumeResults, already: int
+    reading: asyncio.Task[None], signals: ControlChannel, consumed: ConsumeResults, already: int
 ) -> None:
     """Wait for the stop signal, and then until the consumer has reached the end offsets that the signal carries.
 

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from raftmq.cli.command_runner import TLS_VARIABLE
 from raftmq.cli.exit_codes import CommandError
 from raftmq.testing.load import processes
+from raftmq.testing.load.processes import ControlChannel as ControlChannel
 from raftmq.testing.load.processes import Load as Load
 from raftmq.testing.load.processes import OutcomeT as OutcomeT
-from raftmq.testing.load.processes import Signals as Signals
 
 
 class Worker(processes.Worker[OutcomeT]):

@@ -13,8 +13,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from raftmq.cli.commands.bench.load_processes import Signals, run_workers
-from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Latency, Result
+from raftmq.cli.commands.bench.load_processes import ControlChannel, run_workers
+from raftmq.cli.commands.bench.result import MEGABYTE, Baseline, Figure, Latency, Result
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.cluster_launcher import free_ports
 from raftmq.testing.statistics import Percentiles, percentiles
@@ -29,7 +29,7 @@ STREAM_WINDOW = 8
 
 
 @frozen
-class Floors:
+class Baselines:
     """The baseline measurements of a machine. Latencies are in seconds, and rates are per second."""
 
     unary_one: Percentiles
@@ -40,21 +40,21 @@ class Floors:
     sync_large: Percentiles
 
     @property
-    def calls(self) -> Floor:
-        return Floor(f"bare unary echo, {MANY} in flight", self.unary_many)
+    def calls(self) -> Baseline:
+        return Baseline(f"bare unary echo, {MANY} in flight", self.unary_many)
 
     @property
-    def stream(self) -> Floor:
-        return Floor(f"bare stream echo of {MESSAGE} B, {STREAM_WINDOW} in flight", self.stream_small)
+    def stream(self) -> Baseline:
+        return Baseline(f"bare stream echo of {MESSAGE} B, {STREAM_WINDOW} in flight", self.stream_small)
 
     @property
-    def stream_megabytes(self) -> Floor:
-        return Floor("bare stream echo of 100 KB", self.stream_large * BATCH / MEGABYTE)
+    def stream_megabyte_rate(self) -> Baseline:
+        return Baseline("bare stream echo of 100 KB", self.stream_large * BATCH / MEGABYTE)
 
     @property
-    def durable_call(self) -> Floor:
+    def durable_write_latency(self) -> Baseline:
         """The lowest possible latency of a durable write on this machine: one gRPC round trip plus one fdatasync."""
-        return Floor("bare unary echo + fdatasync of 4 KB", self.unary_one.p50 + self.sync_small.p50)
+        return Baseline("bare unary echo + fdatasync of 4 KB", self.unary_one.p50 + self.sync_small.p50)
 
     def result(self, directory: Path) -> Result:
         return Result(
@@ -74,13 +74,13 @@ class Floors:
         )
 
 
-async def measure(directory: Path, seconds: float) -> Floors:
+async def measure(directory: Path, seconds: float) -> Baselines:
     """Measure this machine's raw gRPC latency, gRPC throughput and disk sync latency.
 
     The six measurements run one after another, for `seconds` each. Files are created in `directory`.
     """
     (port,) = free_ports(1)
-    async with run_workers([Echo(port)]) as (server,):
+    async with run_workers([EchoServer(port)]) as (server,):
         server.begin()
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=OPTIONS) as channel:
             unary = channel.unary_unary(UNARY, None, None)
@@ -89,8 +89,10 @@ async def measure(directory: Path, seconds: float) -> Floors:
             many = await _time_unary_calls(unary, MANY, seconds)
             small = await _measure_stream_rate(channel, MESSAGE, seconds)
             large = await _measure_stream_rate(channel, BATCH, seconds)
-    sync_small, sync_large = [await asyncio.to_thread(_sync, directory, size, seconds) for size in WRITES]
-    return Floors(percentiles(sequential), len(many) / seconds, small, large, sync_small, sync_large)
+    sync_small, sync_large = [
+        await asyncio.to_thread(_measure_fsync_latency, directory, size, seconds) for size in WRITES
+    ]
+    return Baselines(percentiles(sequential), len(many) / seconds, small, large, sync_small, sync_large)
 
 
 async def _time_unary_calls(call: Callable[[bytes], Awaitable[bytes]], in_flight: int, seconds: float) -> list[float]:
@@ -130,7 +132,7 @@ async def _measure_stream_rate(channel: grpc.aio.Channel, size: int, seconds: fl
     return received / (time.monotonic() - began)
 
 
-def _sync(directory: Path, size: int, seconds: float) -> Percentiles:
+def _measure_fsync_latency(directory: Path, size: int, seconds: float) -> Percentiles:
     """Measure the latency of appending `size` bytes to a file and syncing it."""
     content = os.urandom(size)
     latencies: list[float] = []
@@ -159,16 +161,16 @@ OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 @frozen
-class Echo:
+class EchoServer:
     """A benchmark workload that runs a gRPC echo server on a loopback port until it is told to stop."""
 
     port: int
 
-    async def run(self, signals: Signals) -> None:
+    async def run(self, signals: ControlChannel) -> None:
         server = grpc.aio.server(options=OPTIONS)
         methods = {
             "Unary": grpc.unary_unary_rpc_method_handler(_echo),
-            "Stream": grpc.stream_stream_rpc_method_handler(_echo_all),
+            "Stream": grpc.stream_stream_rpc_method_handler(_echo_stream),
         }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bench.Echo", methods),))
         server.add_insecure_port(f"127.0.0.1:{self.port}")
@@ -182,7 +184,7 @@ async def _echo(request: bytes, _context: grpc.aio.ServicerContext[bytes, bytes]
     return request
 
 
-async def _echo_all(
+async def _echo_stream(
     requests: AsyncIterator[bytes], _context: grpc.aio.ServicerContext[Any, Any]
 ) -> AsyncIterator[bytes]:
     async for request in requests:

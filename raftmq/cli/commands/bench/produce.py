@@ -16,7 +16,7 @@ from raftmq.cli.commands.bench.harness import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.load_generators import LoadSettings, ProduceResults, merge_results
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
@@ -45,7 +45,7 @@ def produce(
     return lambda cluster, floors: measure(cluster, floors, setting)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings) -> Result:
+async def measure(cluster: BenchCluster, floors: Baselines, setting: LoadSettings) -> Result:
     topic = await cluster.create_topic("produce", setting.partitions)
     epochs = await cluster.leader_epoch_sum(topic.name)
     produced, usage = await load(cluster, setting, topic.name)
@@ -56,7 +56,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings) 
         benchmark="produce",
         setting=str(setting),
         figures=(*rates(produced, setting.size, floors), Figure("elections meanwhile", elections, "")),
-        latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+        latencies=(Latency("acknowledgement", statistics.latency_percentiles(produced.samples)),),
         usage=usage,
         checks=checks,
         panels=panels(produced),
@@ -100,11 +100,11 @@ async def check_produced_records(cluster: BenchCluster, topic: str, produced: Pr
     )
 
 
-def rates(produced: ProduceResults, size: int, floors: Floors) -> tuple[Figure, Figure]:
+def rates(produced: ProduceResults, size: int, floors: Baselines) -> tuple[Figure, Figure]:
     per_second = statistics.rate(produced.samples, produced.began)
     return (
         Figure("acknowledged", per_second, "records/s"),
-        Figure("", per_second * size / MEGABYTE, "MB/s", floors.stream_megabytes),
+        Figure("", per_second * size / MEGABYTE, "MB/s", floors.stream_megabyte_rate),
     )
 
 

@@ -16,13 +16,13 @@ from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.connection import open_channels
 from raftmq.cli.commands.bench.harness import PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import LoadSettings
-from raftmq.cli.commands.bench.load_processes import Signals, run_all, run_workers
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.load_processes import ControlChannel, run_all, run_workers
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 from raftmq.client import Acks, TopicDescription
 from raftmq.client.queue_admin import QueueCounts
 from raftmq.common.frozen_dataclass import frozen
@@ -75,7 +75,7 @@ class QueueBenchmark:
     def __str__(self) -> str:
         return (
             f"{self.seconds:g} s, {self.messages:,} messages of {self.size:,} B, "
-            f"{plural(self.partitions, 'partition')}, {plural(self.workers, 'worker')} in one process; "
+            f"{format_count(self.partitions, 'partition')}, {format_count(self.workers, 'worker')} in one process; "
             f"batches of {self.batch:,}, one call in flight each, to the leaders"
         )
 
@@ -84,15 +84,15 @@ class QueueBenchmark:
         batch = max(100_000 // self.size, 1)
         return LoadSettings(self.partitions, 1, self.size, batch, 8, Acks.ALL, None, self.messages)
 
-    async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
+    async def __call__(self, cluster: BenchCluster, floors: Baselines) -> Result:
         topic = await cluster.create_topic("queue", self.partitions)
         await produce.load(cluster, self.backlog, topic.name)
         stored = sum((await cluster.high_watermarks(topic.name)).values())
         parts = [
-            await _measure_work(cluster, floors, self, topic),
-            await _measure_hold(cluster, self, topic, stored),
-            await _schedule(cluster, self),
-            await _commit(cluster, floors, self),
+            await _measure_throughput(cluster, floors, self, topic),
+            await _measure_lease_memory(cluster, self, topic, stored),
+            await _measure_scheduled_delivery(cluster, self),
+            await _measure_commit_latency(cluster, floors, self),
         ]
         await cluster.drop_topic(topic.name)
         return Result(
@@ -108,7 +108,7 @@ class QueueBenchmark:
 
 
 @frozen
-class Part:
+class PartResult:
     """The results of one part of this benchmark: throughput, lease memory, scheduled delivery or commit latency."""
 
     figures: Sequence[Figure]
@@ -122,29 +122,33 @@ class Part:
 # -- receive and ack ---------------------------------------------------------------------------------------------
 
 
-async def _measure_work(
-    cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, topic: TopicDescription
-) -> Part:
-    load = await _receive_load(cluster, setting, topic, WORK, setting.messages, setting.seconds)
+async def _measure_throughput(
+    cluster: BenchCluster, floors: Baselines, setting: QueueBenchmark, topic: TopicDescription
+) -> PartResult:
+    load = await _prepare_receive_load(cluster, setting, topic, WORK, setting.messages, setting.seconds)
     (taken,), usage = await cluster.run({"workers": load})
     if not taken.settled:
         raise CommandError(f"the benchmark failed because no message was acknowledged; errors: {dict(taken.failures)}")
     calls = (len(taken.received) + len(taken.settled)) / (taken.settled[-1].at - taken.began)
-    return Part(
+    return PartResult(
         figures=(
             Figure("received and acknowledged", statistics.rate(taken.settled, taken.began), "messages/s"),
             Figure("Receive and Ack", calls, "calls/s", floors.calls),
         ),
         latencies=(
             Latency("Receive", statistics.percentiles([sample.latency for sample in taken.received])),
-            Latency("Ack", statistics.percentiles([sample.latency for sample in taken.settled]), floors.durable_call),
+            Latency(
+                "Ack",
+                statistics.percentiles([sample.latency for sample in taken.settled]),
+                floors.durable_write_latency,
+            ),
         ),
         checks=(
             *_check_delivered_once(taken, "worked on"),
-            _check_acknowledgement_count(taken, await _counts(cluster, topic.name, WORK)),
+            _check_acknowledgement_count(taken, await _partition_message_counts(cluster, topic.name, WORK)),
         ),
         usage=usage,
-        panels=_panels(taken),
+        panels=_chart_panels(taken),
     )
 
 
@@ -167,7 +171,7 @@ def _check_acknowledgement_count(taken: ReceiveResults, counts: Sequence[QueueCo
     return Check("worked on: counted", passed, f"{taken.acknowledged_count:,} acknowledged; the group counts {done:,}")
 
 
-def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
+def _chart_panels(taken: ReceiveResults) -> tuple[Panel, ...]:
     received = Line("received", statistics.throughput(taken.received, taken.began))
     acknowledged = Line("acknowledged", statistics.throughput(taken.settled, taken.began))
     return (
@@ -180,10 +184,12 @@ def _panels(taken: ReceiveResults) -> tuple[Panel, ...]:
 # -- messages that are leased and not acknowledged -------------------------------------------------------------------
 
 
-async def _measure_hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, stored: int) -> Part:
-    load = await _receive_load(cluster, setting, topic, HOLD, stored, HOLD_SECONDS_MAX)
+async def _measure_lease_memory(
+    cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, stored: int
+) -> PartResult:
+    load = await _prepare_receive_load(cluster, setting, topic, HOLD, stored, HOLD_SECONDS_MAX)
     (taken,), usage = await cluster.run({"workers": load})
-    leased = sum(partition.leased for partition in await _counts(cluster, topic.name, HOLD))
+    leased = sum(partition.leased for partition in await _partition_message_counts(cluster, topic.name, HOLD))
     figures = [Figure(f"leased, {HOLD_BATCH:,} at a time", statistics.rate(taken.received, taken.began), "messages/s")]
     nodes = [process for process in usage if process.name.startswith("node ")]
     if nodes:
@@ -193,7 +199,7 @@ async def _measure_hold(cluster: BenchCluster, setting: QueueBenchmark, topic: T
         f"{node.name} from {node.memory_first / MEGABYTE:,.0f} to {node.memory_last / MEGABYTE:,.0f} MB"
         for node in nodes
     )
-    return Part(
+    return PartResult(
         figures=figures,
         checks=(
             Check("held: counted", leased == stored, f"{stored:,} received; the group counts {leased:,} leased"),
@@ -206,9 +212,9 @@ async def _measure_hold(cluster: BenchCluster, setting: QueueBenchmark, topic: T
 # -- scheduled records -------------------------------------------------------------------------------------------
 
 
-async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
+async def _measure_scheduled_delivery(cluster: BenchCluster, setting: QueueBenchmark) -> PartResult:
     topic = await cluster.create_topic("scheduled", setting.partitions)
-    load = await _receive_load(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
+    load = await _prepare_receive_load(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
     async with run_workers([load]) as workers:
         due, spare = await _write_scheduled(cluster, topic, setting.size)
         (taken,) = await run_all(workers)
@@ -218,9 +224,9 @@ async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
         raise CommandError(f"no scheduled record was delivered; errors: {dict(taken.failures)}")
     late = [sample._replace(latency=sample.at - due) for sample in taken.received]
     earliest = min(sample.latency for sample in late)
-    return Part(
+    return PartResult(
         figures=(Figure(f"delay of the last of {SCHEDULED:,} scheduled messages", late[-1].latency, "s"),),
-        latencies=(Latency("delay of scheduled messages", statistics.latencies(late)),),
+        latencies=(Latency("delay of scheduled messages", statistics.latency_percentiles(late)),),
         checks=(
             Check("scheduled: all delivered", taken.different == SCHEDULED, f"{taken.different:,} of {SCHEDULED:,}"),
             Check(
@@ -256,7 +262,7 @@ async def _write_scheduled(cluster: BenchCluster, topic: TopicDescription, size:
 # -- committed offsets -------------------------------------------------------------------------------------------
 
 
-async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark) -> Part:
+async def _measure_commit_latency(cluster: BenchCluster, floors: Baselines, setting: QueueBenchmark) -> PartResult:
     topic = await cluster.create_topic("commit", 1)
     group = topic.name
     await cluster.client.groups.reset(group, topic.name, 0)  # the group exists, and has a coordinator
@@ -275,15 +281,15 @@ async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark
     return _latency_comparison(outcome, floors, count_check, committed)
 
 
-def _latency_comparison(outcome: CommitLatencies, floors: Floors, count_check: Check, committed: int) -> Part:
+def _latency_comparison(outcome: CommitLatencies, floors: Baselines, count_check: Check, committed: int) -> PartResult:
     produced = statistics.percentiles(outcome.produced)
     commits = statistics.percentiles(outcome.committed)
     last = len(outcome.committed)
-    return Part(
+    return PartResult(
         figures=(Figure("median offset commit latency relative to produce", commits.p50 / produced.p50, "times"),),
         latencies=(
-            Latency("produce of one record", produced, floors.durable_call),
-            Latency("commit of one offset", commits, floors.durable_call),
+            Latency("produce of one record", produced, floors.durable_write_latency),
+            Latency("commit of one offset", commits, floors.durable_write_latency),
         ),
         checks=(
             count_check._replace(name="produced: counted"),
@@ -297,7 +303,7 @@ def _latency_comparison(outcome: CommitLatencies, floors: Floors, count_check: C
 # -- what they share ---------------------------------------------------------------------------------------------
 
 
-async def _receive_load(
+async def _prepare_receive_load(
     cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
 ) -> ReceiveLoad:
     """Create a queue, and return a benchmark workload whose consumers receive its messages."""
@@ -306,7 +312,7 @@ async def _receive_load(
     return ReceiveLoad(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
 
 
-async def _counts(cluster: BenchCluster, topic: str, group: str) -> Sequence[QueueCounts]:
+async def _partition_message_counts(cluster: BenchCluster, topic: str, group: str) -> Sequence[QueueCounts]:
     return (await cluster.client.queues.describe_group(topic, group))[1]
 
 
@@ -366,7 +372,7 @@ class ReceiveLoad:
     _taken: ReceiveResults = field(default_factory=ReceiveResults)
     _seen: set[int] = field(default_factory=set)
 
-    async def run(self, signals: Signals) -> ReceiveResults:
+    async def run(self, signals: ControlChannel) -> ReceiveResults:
         async with open_channels(set(self.leaders.values())) as channels:
             stubs = [
                 (partition, queue_pb2_grpc.QueueStub(channels[address]))
@@ -374,11 +380,11 @@ class ReceiveLoad:
             ]
             await signals.wait_for_start()
             self._taken.began = time.monotonic()
-            await asyncio.gather(*(self._work(stubs, position) for position in range(self.workers)))
+            await asyncio.gather(*(self._run_worker(stubs, position) for position in range(self.workers)))
         self._taken.different = len(self._seen)
         return self._taken
 
-    async def _work(self, stubs: list[tuple[int, queue_pb2_grpc.QueueAsyncStub]], position: int) -> None:
+    async def _run_worker(self, stubs: list[tuple[int, queue_pb2_grpc.QueueAsyncStub]], position: int) -> None:
         turn = position
         while time.monotonic() - self._taken.began < self.seconds and len(self._seen) < self.expected:
             partition, queue = stubs[turn % len(stubs)]
@@ -448,7 +454,7 @@ class CommitLoad:
     size: int
     seconds: float
 
-    async def run(self, signals: Signals) -> CommitLatencies:
+    async def run(self, signals: ControlChannel) -> CommitLatencies:
         """Run the benchmark workload. Raises AioRpcError."""
         outcome = CommitLatencies()
         request = broker_pb2.ProduceRequest(

@@ -11,10 +11,10 @@ import typer
 from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.harness import Benchmark, PartitionsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import LoadSettings
-from raftmq.cli.commands.bench.machine_baseline import Floors
-from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Result
+from raftmq.cli.commands.bench.machine_baseline import Baselines
+from raftmq.cli.commands.bench.result import MEGABYTE, Baseline, Figure, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 from raftmq.client import Acks
 from raftmq.common.ids import NodeId
 
@@ -33,20 +33,20 @@ def restart(
     return lambda cluster, floors: measure(cluster, floors, volume, size=size, partitions=partitions)
 
 
-async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: int, partitions: int) -> Result:
-    cluster.require_own()
+async def measure(cluster: BenchCluster, _floors: Baselines, volume: int, *, size: int, partitions: int) -> Result:
+    cluster.require_own_cluster()
     records = max(volume * MEGABYTE // size, 1)
     setting = LoadSettings(partitions, 1, size, max(BATCH_BYTES // size, 1), 8, Acks.ALL, None, records)
     topic = (await cluster.create_topic("restart", partitions)).name
-    empty, _ = await _restart_one(cluster, topic)
+    empty, _ = await _measure_node_restart(cluster, topic)
     produced, _ = await produce.load(cluster, setting, topic)
-    answering, in_sync = await _restart_one(cluster, topic)
-    everything = await _restart_all(cluster, topic)
+    answering, in_sync = await _measure_node_restart(cluster, topic)
+    everything = await _measure_cluster_restart(cluster, topic)
     checks = await produce.check_produced_records(cluster, topic, produced)
-    floor = Floor("an empty node", empty)
+    floor = Baseline("an empty node", empty)
     return Result(
         benchmark="restart",
-        setting=f"{volume:,} MB in records of {size:,} B, {plural(partitions, 'partition')}, after SIGKILL",
+        setting=f"{volume:,} MB in records of {size:,} B, {format_count(partitions, 'partition')}, after SIGKILL",
         figures=(
             Figure("time until a restarted node responds", answering, "s", floor),
             Figure("time until all its replicas are in sync", in_sync, "s", floor),
@@ -56,7 +56,7 @@ async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: 
     )
 
 
-async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]:
+async def _measure_node_restart(cluster: BenchCluster, topic: str) -> tuple[float, float]:
     """Restart the node that leads the most partitions. Return the seconds until it responds and until it is in sync."""
     description = await cluster.wait_in_sync(topic)
     led = Counter(p.leader for p in description.partitions if p.leader is not None)
@@ -71,7 +71,7 @@ async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]
     return answered - began, time.monotonic() - began
 
 
-async def _restart_all(cluster: BenchCluster, topic: str) -> float:
+async def _measure_cluster_restart(cluster: BenchCluster, topic: str) -> float:
     """Restart all nodes, and return the seconds until every partition has a leader that serves its offsets."""
     for node in cluster.own_cluster.nodes:
         await cluster.own_cluster.kill(node)

@@ -28,7 +28,7 @@ class Check(NamedTuple):
 
 
 @frozen
-class Floor:
+class Baseline:
     """A baseline measurement, such as raw gRPC or disk performance, to which a benchmark's result is compared."""
 
     name: str
@@ -44,10 +44,10 @@ class Figure:
     value: float
     unit: str
     """The unit: ``ms`` or ``s``, ``MB`` or ``MB/s`` (1,000,000 bytes), ``%`` of a core, or the thing counted."""
-    floor: Floor | None = None
+    floor: Baseline | None = None
 
     @property
-    def ratio(self) -> float | None:
+    def baseline_ratio(self) -> float | None:
         """The measured value divided by the machine's baseline, or None if it has no baseline."""
         return self.value / self.floor.value if self.floor is not None and self.floor.value else None
 
@@ -57,9 +57,9 @@ class Figure:
     @property
     def baseline_comparison(self) -> str:
         """Describes the value relative to the machine's baseline, as in "0.50 of NAME (2 ms)", or is "" without one."""
-        if self.floor is None or self.ratio is None:
+        if self.floor is None or self.baseline_ratio is None:
             return ""
-        return f"{self.ratio:.2f} of {self.floor.name} ({format_number(self.floor.value)} {self.unit})"
+        return f"{self.baseline_ratio:.2f} of {self.floor.name} ({format_number(self.floor.value)} {self.unit})"
 
 
 @frozen
@@ -68,18 +68,18 @@ class Latency:
 
     name: str
     percentiles: Percentiles
-    floor: Floor | None = None
+    floor: Baseline | None = None
     """The baseline for the median, in seconds."""
 
     @property
-    def ratio(self) -> float | None:
+    def baseline_ratio(self) -> float | None:
         return self.percentiles.p50 / self.floor.value if self.floor is not None and self.floor.value else None
 
     @property
     def baseline_comparison(self) -> str:
-        if self.floor is None or self.ratio is None:
+        if self.floor is None or self.baseline_ratio is None:
             return ""
-        return f"{self.ratio:.2f} of {self.floor.name} ({format_milliseconds(self.floor.value)} ms)"
+        return f"{self.baseline_ratio:.2f} of {self.floor.name} ({format_milliseconds(self.floor.value)} ms)"
 
 
 @frozen
@@ -106,22 +106,22 @@ class Result:
     def as_json(self) -> dict[str, object]:
         document = asdict(self)
         document["checks"] = [check._asdict() for check in self.checks]
-        document["figures"] = [{**asdict(figure), "ratio": figure.ratio} for figure in self.figures]
+        document["figures"] = [{**asdict(figure), "ratio": figure.baseline_ratio} for figure in self.figures]
         document["latencies"] = [
             {
                 "name": latency.name,
                 **latency.percentiles._asdict(),
                 "floor": None if latency.floor is None else asdict(latency.floor),
-                "ratio": latency.ratio,
+                "ratio": latency.baseline_ratio,
             }
             for latency in self.latencies
         ]
         return {**document, "passed": self.passed}
 
     def render(self) -> RenderableType:
-        return output.stack(*self._parts())
+        return output.stack_vertically(*self._report_sections())
 
-    def _parts(self) -> Iterator[RenderableType]:
+    def _report_sections(self) -> Iterator[RenderableType]:
         title = f"{self.benchmark}: {self.setting}"
         rows = [(figure.name, str(figure), figure.baseline_comparison) for figure in self.figures]
         yield Text(title, style="bold")

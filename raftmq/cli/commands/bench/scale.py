@@ -40,8 +40,8 @@ from raftmq.cli.command_runner import JsonOption, run
 from raftmq.cli.commands.bench import bulk_data
 from raftmq.cli.commands.bench.bulk_data import RECORD_BYTES, append, large_batches
 from raftmq.cli.commands.bench.harness import DIRECTORY
-from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Floor, Result
-from raftmq.cli.commands.bench.watched_node import NODE, Start, WatchedNode, watched_node
+from raftmq.cli.commands.bench.result import MEGABYTE, Baseline, Check, Figure, Result
+from raftmq.cli.commands.bench.watched_node import NODE, StartupCost, WatchedNode, watched_node
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.common.frozen_dataclass import frozen
@@ -61,7 +61,7 @@ QUIET_RECORD_EVERY_BYTES = 8 * MEGABYTE
 GROUP = "work"
 
 
-class Part(StrEnum):
+class BenchmarkPart(StrEnum):
     WRITES = "writes"
     DELETION = "deletion"
     RETENTION = "retention"
@@ -72,7 +72,7 @@ class Part(StrEnum):
 
 
 @frozen
-class Sizes:
+class DataSizes:
     """The amounts of data for one run. `volumes` are in bytes and ascending, and `churn` is in bytes."""
 
     volumes: tuple[int, ...]
@@ -84,7 +84,7 @@ class Sizes:
 
 def scale(
     parts: Annotated[
-        list[Part] | None, typer.Option("--part", help="Run only this part. Repeat the option to run several.")
+        list[BenchmarkPart] | None, typer.Option("--part", help="Run only this part. Repeat the option to run several.")
     ] = None,
     volumes: Annotated[
         list[int] | None,
@@ -118,10 +118,10 @@ def scale(
     With the default sizes, this takes 30 to 90 minutes and needs 25 GB of free disk space.
     """
     in_bytes = tuple(sorted({volume * MEGABYTE for volume in volumes or VOLUMES_MEGABYTES}))
-    sizes = Sizes(in_bytes, churn * MEGABYTE, entries, dead_letters, ids)
+    sizes = DataSizes(in_bytes, churn * MEGABYTE, entries, dead_letters, ids)
 
     async def command() -> None:
-        result = await ScaleRun(parts or [*Part], sizes, directory, quiet_ms / 1000, wait_ms / 1000).measure()
+        result = await ScaleRun(parts or [*BenchmarkPart], sizes, directory, quiet_ms / 1000, wait_ms / 1000).measure()
         if as_json:
             output.show_json(result.as_json())
         else:
@@ -136,8 +136,8 @@ def scale(
 class ScaleRun:
     """One run of the benchmark. Records, retention and state are each measured on a new node."""
 
-    parts: Collection[Part]
-    sizes: Sizes
+    parts: Collection[BenchmarkPart]
+    sizes: DataSizes
     directory: Path
     quiet_seconds: float
     wait_seconds: float
@@ -149,21 +149,24 @@ class ScaleRun:
 
     async def measure(self) -> Result:
         for parts, measure in (
-            ({Part.WRITES, Part.DELETION}, self._measure_records_on_disk),
-            ({Part.RETENTION}, self._measure_retention),
-            ({Part.ENTRIES, Part.DEAD_LETTERS, Part.IDS, Part.BACKUP}, self._measure_state),
+            ({BenchmarkPart.WRITES, BenchmarkPart.DELETION}, self._measure_records_on_disk),
+            ({BenchmarkPart.RETENTION}, self._measure_retention),
+            (
+                {BenchmarkPart.ENTRIES, BenchmarkPart.DEAD_LETTERS, BenchmarkPart.IDS, BenchmarkPart.BACKUP},
+                self._measure_state,
+            ),
         ):
             if not parts.isdisjoint(self.parts):
                 async with watched_node(self.directory, self.quiet_seconds) as node:
                     await measure(node)
         return Result("scale", ", ".join(["one node", *self._settings]), self._figures, checks=self._checks)
 
-    def _report(self, name: str, value: float, unit: str, floor: Floor | None = None) -> None:
+    def _report_figure(self, name: str, value: float, unit: str, floor: Baseline | None = None) -> None:
         """Add a figure, and print it at once, because a run takes long."""
         self._figures.append(figure := Figure(name, value, unit, floor))
         output.print_notice(f"{name}: {figure}")
 
-    def _expect(self, name: str, actual: int, expected: int) -> None:
+    def _add_count_check(self, name: str, actual: int, expected: int) -> None:
         self._checks.append(Check(name, actual == expected, f"found {actual:,} of {expected:,}"))
 
     # -- the disk ----------------------------------------------------------------------------------------------------
@@ -177,23 +180,25 @@ class ScaleRun:
         await node.client.admin.create_topic(topic, partitions=PARTITIONS)
         steps = (later - earlier for earlier, later in pairwise(volumes))
         window = min([volumes[0] // 2, *steps])
-        for volume in volumes if Part.WRITES in self.parts else ():
+        for volume in volumes if BenchmarkPart.WRITES in self.parts else ():
             await append(node.client, topic, large_batches(volume - window - held), PARTITIONS)
             before = await node.settle()
             await append(node.client, topic, large_batches(window), PARTITIONS)
             written = (await node.settle()).written_bytes - before.written_bytes
             held = volume
-            self._report(f"bytes written per payload byte at {_format_megabytes(volume)}", written / window, "")
+            self._report_figure(f"bytes written per payload byte at {_format_megabytes(volume)}", written / window, "")
         await append(node.client, topic, large_batches(volumes[-1] - held), PARTITIONS)
-        self._expect("records", await _count(node, topic), volumes[-1] // RECORD_BYTES)
-        if Part.DELETION in self.parts:
-            self._report("disk use before the topic is deleted", node.disk_bytes() / MEGABYTE, "MB")
+        self._add_count_check("records", await _count(node, topic), volumes[-1] // RECORD_BYTES)
+        if BenchmarkPart.DELETION in self.parts:
+            self._report_figure("disk use before the topic is deleted", node.disk_bytes() / MEGABYTE, "MB")
             async with node.watch_for_freezes() as freezes:
                 await node.client.admin.delete_topic(topic)
                 used = await self._disk_use(node, retained=0)
-            self._report("disk use after the topic is deleted", used / MEGABYTE, "MB")
-            self._report("disk reserve, in addition to the disk use", node.disk_bytes(reserve=True) / MEGABYTE, "MB")
-            self._report("longest freeze while the topic is deleted", freezes.longest_seconds * 1000, "ms")
+            self._report_figure("disk use after the topic is deleted", used / MEGABYTE, "MB")
+            self._report_figure(
+                "disk reserve, in addition to the disk use", node.disk_bytes(reserve=True) / MEGABYTE, "MB"
+            )
+            self._report_figure("longest freeze while the topic is deleted", freezes.longest_seconds * 1000, "ms")
 
     async def _measure_retention(self, node: WatchedNode) -> None:
         """Pass records through a topic with a retention limit, while a quiet topic keeps a record now and then."""
@@ -207,10 +212,10 @@ class ScaleRun:
         for passed in rounds:
             await append(client, "busy", large_batches(min(QUIET_RECORD_EVERY_BYTES, churn - passed)))
             await append(client, "quiet", large_batches(RECORD_BYTES))
-        floor = Floor("the retention limit", retained / MEGABYTE)
-        self._report("disk use after retention", await self._disk_use(node, retained) / MEGABYTE, "MB", floor)
-        self._expect("records of the busy topic", await _count(node, "busy"), churn // RECORD_BYTES)
-        self._expect("records of the quiet topic", await _count(node, "quiet"), len(rounds))
+        floor = Baseline("the retention limit", retained / MEGABYTE)
+        self._report_figure("disk use after retention", await self._disk_use(node, retained) / MEGABYTE, "MB", floor)
+        self._add_count_check("records of the busy topic", await _count(node, "busy"), churn // RECORD_BYTES)
+        self._add_count_check("records of the quiet topic", await _count(node, "quiet"), len(rounds))
 
     async def _disk_use(self, node: WatchedNode, retained: int) -> int:
         """Return the node's disk use after the allowed wait, or as soon as it exceeds `retained` bytes by little."""
@@ -227,12 +232,12 @@ class ScaleRun:
         """Add each kind of state in turn, and then restart the node, back it up and delete the state."""
         await self._restart(node)  # this fills the page cache, as it is filled for the later starts
         empty = latest = await self._restart(node)
-        if Part.ENTRIES in self.parts:
-            await self._add_entries(node)
+        if BenchmarkPart.ENTRIES in self.parts:
+            await self._add_log_entries(node)
             latest = await self._restart(node)
         for part, name, add in (
-            (Part.DEAD_LETTERS, f"{self.sizes.dead_letters:,} dead letters", self._add_dead_letters),
-            (Part.IDS, f"{self.sizes.ids:,} deduplication ids", self._add_ids),
+            (BenchmarkPart.DEAD_LETTERS, f"{self.sizes.dead_letters:,} dead letters", self._add_dead_letters),
+            (BenchmarkPart.IDS, f"{self.sizes.ids:,} deduplication ids", self._add_message_ids),
         ):
             if part in self.parts:
                 self._settings.append(name)
@@ -242,45 +247,45 @@ class ScaleRun:
             ("time until a started node serves all its data", latest.seconds, empty.seconds),
             ("time until a started node answers /healthz", latest.healthy_seconds, empty.healthy_seconds),
         ):
-            self._report(name, value, "s", Floor("an empty node", baseline))
-        floor = Floor("an empty node", empty.freeze_seconds * 1000)
-        self._report("longest freeze during a start", latest.freeze_seconds * 1000, "ms", floor)
+            self._report_figure(name, value, "s", Baseline("an empty node", baseline))
+        floor = Baseline("an empty node", empty.freeze_seconds * 1000)
+        self._report_figure("longest freeze during a start", latest.freeze_seconds * 1000, "ms", floor)
         await self._verify_state(node)
-        if Part.BACKUP in self.parts:
+        if BenchmarkPart.BACKUP in self.parts:
             async with node.watch_for_freezes() as freezes:
                 error = await node.back_up()
             self._checks.append(Check("backup", not error, error or "the command succeeded"))
-            self._report("longest freeze during a backup", freezes.longest_seconds * 1000, "ms")
+            self._report_figure("longest freeze during a backup", freezes.longest_seconds * 1000, "ms")
         if self._records:
             await self._delete_state(node)
 
-    async def _restart(self, node: WatchedNode) -> Start:
+    async def _restart(self, node: WatchedNode) -> StartupCost:
         await node.settle()
         await node.stop(kill=True)
         return await node.start(lambda: self._is_serving(node))
 
     async def _is_serving(self, node: WatchedNode) -> bool:
-        if Part.DEAD_LETTERS in self._records:
+        if BenchmarkPart.DEAD_LETTERS in self._records:
             await _count_dead_letters(node)
         counts = {topic: await _count(node, topic) for topic in self._records}
         return counts == self._records and (await node.client.cluster.describe()).controller is not None
 
     async def _measure_memory_of(
         self, node: WatchedNode, name: str, add: Callable[[WatchedNode], Awaitable[None]]
-    ) -> Start:
+    ) -> StartupCost:
         """Report how much `add` raises the node's memory, before and after a restart, and return that restart."""
         before = (await node.settle()).memory_bytes
         await add(node)
-        self._report(f"memory for {name}", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB")
+        self._report_figure(f"memory for {name}", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB")
         await node.stop(kill=True)
         start = await node.start(lambda: self._is_serving(node))
-        self._report(
+        self._report_figure(
             f"memory for {name} after a restart", ((await node.settle()).memory_bytes - before) / MEGABYTE, "MB"
         )
         return start
 
-    async def _add_entries(self, node: WatchedNode) -> None:
-        topic = Part.ENTRIES.value
+    async def _add_log_entries(self, node: WatchedNode) -> None:
+        topic = BenchmarkPart.ENTRIES.value
         total = self.sizes.entries
         self._settings.append(f"{total:,} log entries")
         await node.client.admin.create_topic(topic, partitions=PARTITIONS)
@@ -293,14 +298,14 @@ class ScaleRun:
         await node.start(lambda: self._is_serving(node))
 
     async def _add_dead_letters(self, node: WatchedNode) -> None:
-        topic = Part.DEAD_LETTERS.value
+        topic = BenchmarkPart.DEAD_LETTERS.value
         settings = QueueSettings(retention="delete_on_ack")
         await node.client.admin.create_topic(topic, partitions=1, queue_groups={GROUP: settings})
         await bulk_data.add_dead_letters(node.client, topic, GROUP, self.sizes.dead_letters)
         self._records[topic] = self.sizes.dead_letters
 
-    async def _add_ids(self, node: WatchedNode) -> None:
-        topic = Part.IDS.value
+    async def _add_message_ids(self, node: WatchedNode) -> None:
+        topic = BenchmarkPart.IDS.value
         await node.client.admin.create_topic(
             topic, partitions=1, message_id_window_count=IDS_MAX, message_id_window_ms=IDS_KEPT_MS
         )
@@ -309,25 +314,25 @@ class ScaleRun:
         self._records[topic] = self.sizes.ids
 
     async def _verify_state(self, node: WatchedNode) -> None:
-        if Part.ENTRIES in self.parts:
-            self._expect("log entries", await _count(node, Part.ENTRIES.value), self.sizes.entries)
-        if Part.DEAD_LETTERS in self.parts:
-            self._expect("dead letters", await _count_dead_letters(node), self.sizes.dead_letters)
-        if Part.IDS in self.parts:
+        if BenchmarkPart.ENTRIES in self.parts:
+            self._add_count_check("log entries", await _count(node, BenchmarkPart.ENTRIES.value), self.sizes.entries)
+        if BenchmarkPart.DEAD_LETTERS in self.parts:
+            self._add_count_check("dead letters", await _count_dead_letters(node), self.sizes.dead_letters)
+        if BenchmarkPart.IDS in self.parts:
             oldest = min(self.sizes.ids, 1000)
-            await bulk_data.add_ids(node.address, Part.IDS.value, oldest)
-            appended = await _count(node, Part.IDS.value) - self.sizes.ids
-            self._expect("the oldest ids, sent again", oldest - appended, oldest)
+            await bulk_data.add_ids(node.address, BenchmarkPart.IDS.value, oldest)
+            appended = await _count(node, BenchmarkPart.IDS.value) - self.sizes.ids
+            self._add_count_check("the oldest ids, sent again", oldest - appended, oldest)
 
     async def _delete_state(self, node: WatchedNode) -> None:
         async with node.watch_for_freezes() as freezes:
-            if Part.DEAD_LETTERS in self.parts:
-                await node.client.queues.delete_group(Part.DEAD_LETTERS.value, GROUP)
+            if BenchmarkPart.DEAD_LETTERS in self.parts:
+                await node.client.queues.delete_group(BenchmarkPart.DEAD_LETTERS.value, GROUP)
                 await node.settle()
             for topic in self._records:
                 await node.client.admin.delete_topic(topic)
             await node.settle()
-        self._report("longest freeze while that state is deleted", freezes.longest_seconds * 1000, "ms")
+        self._report_figure("longest freeze while that state is deleted", freezes.longest_seconds * 1000, "ms")
 
 
 async def _count(node: WatchedNode, topic: str) -> int:
@@ -336,7 +341,7 @@ async def _count(node: WatchedNode, topic: str) -> int:
 
 
 async def _count_dead_letters(node: WatchedNode) -> int:
-    _, partitions = await node.client.queues.describe_group(Part.DEAD_LETTERS.value, GROUP)
+    _, partitions = await node.client.queues.describe_group(BenchmarkPart.DEAD_LETTERS.value, GROUP)
     return sum(counts.parked for counts in partitions)
 
 

@@ -21,13 +21,13 @@ from raftmq.cli.commands.bench import produce
 from raftmq.cli.commands.bench.connection import connect, open_channels
 from raftmq.cli.commands.bench.harness import AcksOption, PartitionsOption, SecondsOption, SizeOption
 from raftmq.cli.commands.bench.load_generators import ProduceResults, merge_results
-from raftmq.cli.commands.bench.load_processes import Signals
-from raftmq.cli.commands.bench.machine_baseline import MANY, Floors
+from raftmq.cli.commands.bench.load_processes import ControlChannel
+from raftmq.cli.commands.bench.machine_baseline import MANY, Baselines
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.output import plural
+from raftmq.cli.output import format_count
 from raftmq.client import Acks
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing import statistics
@@ -37,7 +37,7 @@ DEADLINE_SECONDS = 30.0
 
 
 @dataclass(frozen=True)
-class CallsBenchmark:
+class SingleRequestBenchmark:
     """Measure produce requests with one record each. With --packed, the Python client batches them instead."""
 
     seconds: SecondsOption = 10
@@ -59,9 +59,9 @@ class CallsBenchmark:
 
     def __str__(self) -> str:
         return (
-            f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, {plural(self.partitions, 'partition')}, "
-            f"{plural(self.producers, 'producer')}, {self.concurrency} in flight {self._call_style_label}, to the "
-            f"leader"
+            f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, "
+            f"{format_count(self.partitions, 'partition')}, {format_count(self.producers, 'producer')}, "
+            f"{self.concurrency} in flight {self._call_style_label}, to the leader"
         )
 
     @property
@@ -80,11 +80,11 @@ class CallsBenchmark:
     def client_acks(self) -> Acks:
         return Acks[self.acks.name]
 
-    async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
+    async def __call__(self, cluster: BenchCluster, floors: Baselines) -> Result:
         topic = await cluster.create_topic("calls", self.partitions)
-        load: StubLoad | ClientLoad = ClientLoad(cluster.addresses, topic.name, self)
+        load: DirectGrpcLoad | ClientLoad = ClientLoad(cluster.addresses, topic.name, self)
         if not self.packed:
-            load = StubLoad(topic.name, await cluster.leaders(topic), self)
+            load = DirectGrpcLoad(topic.name, await cluster.leaders(topic), self)
         outcomes, usage = await cluster.run({f"caller {position}": load for position in range(1, self.producers + 1)})
         produced = merge_results(outcomes)
         if not produced.samples:
@@ -101,7 +101,7 @@ class CallsBenchmark:
             benchmark=self.name,
             setting=str(self),
             figures=figures,
-            latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+            latencies=(Latency("acknowledgement", statistics.latency_percentiles(produced.samples)),),
             usage=usage,
             checks=checks,
             panels=produce.panels(produced),
@@ -110,7 +110,7 @@ class CallsBenchmark:
 
 
 @frozen
-class StubLoad:
+class DirectGrpcLoad:
     """A benchmark workload of concurrent callers that send directly to the partition leaders, each with one record in
     flight.
     """
@@ -118,9 +118,9 @@ class StubLoad:
     topic: str
     leaders: Mapping[int, str]
     """The address of each partition's leader."""
-    setting: CallsBenchmark
+    setting: SingleRequestBenchmark
 
-    async def run(self, signals: Signals) -> ProduceResults:
+    async def run(self, signals: ControlChannel) -> ProduceResults:
         produced = ProduceResults()
         async with open_channels(set(self.leaders.values())) as channels:
             targets = [
@@ -134,10 +134,14 @@ class StubLoad:
                 await asyncio.gather(*(self._stream(*target, produced, window) for target in targets))
             else:
                 places = range(self.setting.concurrency)
-                await asyncio.gather(*(self._call(*targets[place % len(targets)], produced) for place in places))
+                await asyncio.gather(
+                    *(self._run_unary_caller(*targets[place % len(targets)], produced) for place in places)
+                )
         return produced
 
-    async def _call(self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: ProduceResults) -> None:
+    async def _run_unary_caller(
+        self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: ProduceResults
+    ) -> None:
         value = os.urandom(self.setting.size)
         while (began := time.monotonic()) - produced.began < self.setting.seconds:
             try:
@@ -190,9 +194,9 @@ class ClientLoad:
 
     addresses: str
     topic: str
-    setting: CallsBenchmark
+    setting: SingleRequestBenchmark
 
-    async def run(self, signals: Signals) -> ProduceResults:
+    async def run(self, signals: ControlChannel) -> ProduceResults:
         produced = ProduceResults()
         async with (
             connect(self.addresses) as client,
@@ -201,10 +205,10 @@ class ClientLoad:
             await signals.wait_for_start()
             produced.began = time.monotonic()
             partitions = (place % self.setting.partitions for place in range(self.setting.concurrency))
-            await asyncio.gather(*(self._call(producer, partition, produced) for partition in partitions))
+            await asyncio.gather(*(self._run_caller(producer, partition, produced) for partition in partitions))
         return produced
 
-    async def _call(self, producer: raftmq.Producer, partition: int, produced: ProduceResults) -> None:
+    async def _run_caller(self, producer: raftmq.Producer, partition: int, produced: ProduceResults) -> None:
         value = os.urandom(self.setting.size)
         while (began := time.monotonic()) - produced.began < self.setting.seconds:
             try:

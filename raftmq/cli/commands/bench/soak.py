@@ -18,7 +18,7 @@ from raftmq.cli.commands.bench.harness import (
     SizeOption,
 )
 from raftmq.cli.commands.bench.load_generators import LoadSettings
-from raftmq.cli.commands.bench.machine_baseline import Floors
+from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
@@ -60,7 +60,7 @@ def soak(
     return lambda cluster, floors: measure(cluster, floors, setting, keep * MEGABYTE)
 
 
-async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, keep: int = 0) -> Result:
+async def measure(cluster: BenchCluster, floors: Baselines, setting: LoadSettings, keep: int = 0) -> Result:
     """Run the soak benchmark. Each partition retains `keep` bytes, or everything if it is 0."""
     topic = await cluster.create_topic("soak", setting.partitions, keep)
     before = await cluster.terms()
@@ -78,7 +78,7 @@ async def measure(cluster: BenchCluster, floors: Floors, setting: LoadSettings, 
             Figure("elections in all groups", elections, ""),
             *_memory_figures(nodes),
         ),
-        latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+        latencies=(Latency("acknowledgement", statistics.latency_percentiles(produced.samples)),),
         usage=usage,
         checks=(*checks, Check("no elections", elections == 0, f"{elections:,} terms passed")),
         panels=produce.panels(produced),

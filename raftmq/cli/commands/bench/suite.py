@@ -19,8 +19,8 @@ from raftmq.cli.commands.bench.failover import Victim, failover
 from raftmq.cli.commands.bench.harness import (
     DIRECTORY,
     Benchmark,
+    CommonBenchOptions,
     DirectoryOption,
-    Setup,
     TlsOption,
     measure_floor,
     run_on_cluster,
@@ -32,7 +32,7 @@ from raftmq.cli.commands.bench.produce import produce
 from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
 from raftmq.cli.commands.bench.result import Result
-from raftmq.cli.commands.bench.single_requests import CallsBenchmark
+from raftmq.cli.commands.bench.single_requests import SingleRequestBenchmark
 from raftmq.cli.commands.bench.typical_app import plain
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
@@ -102,7 +102,7 @@ def everything(
             markdown.insert(await asyncio.to_thread(document.read_text), "")  # fail now instead of after the run
         results, failed = await _run_all(
             suite_benchmarks(seconds, kills, partitions, volume),
-            Setup(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),
+            CommonBenchOptions(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),
         )
         if as_json:
             results_json = [result.as_json() for _, result in results]
@@ -130,9 +130,9 @@ def suite_benchmarks(seconds: float, kills: int, partitions: int, volume: int) -
         ("produce with a concurrent consumer", end_to_end(sustained)),
         ("read a backlog", consume(max(int(BACKLOG_PER_SECOND * seconds), 1))),
         ("one record at a time", latency(seconds / 2)),
-        ("64 concurrent callers, one record per call", CallsBenchmark(seconds / 2)),
-        ("64 in flight on a stream, one record per message", CallsBenchmark(seconds / 2, stream=True)),
-        ("64 in flight on a stream, batched by the client", CallsBenchmark(seconds / 2, packed=True)),
+        ("64 concurrent callers, one record per call", SingleRequestBenchmark(seconds / 2)),
+        ("64 in flight on a stream, one record per message", SingleRequestBenchmark(seconds / 2, stream=True)),
+        ("64 in flight on a stream, batched by the client", SingleRequestBenchmark(seconds / 2, packed=True)),
         ("queue: receive and acknowledge", QueueBenchmark(seconds / 2, max(int(QUEUED_PER_SECOND * seconds), 1))),
         ("leader killed", failover(kills)),
         ("follower killed", failover(kills, Victim.FOLLOWER)),
@@ -142,14 +142,14 @@ def suite_benchmarks(seconds: float, kills: int, partitions: int, volume: int) -
 
 
 async def _run_all(
-    benchmarks: Sequence[tuple[str, Benchmark]], setup: Setup
+    benchmarks: Sequence[tuple[str, Benchmark]], setup: CommonBenchOptions
 ) -> tuple[list[tuple[str, Result]], list[str]]:
     """Run the benchmarks. Return the named results, baseline first, and the names of those that failed."""
     output.print_notice(f"{markdown.describe_machine()}; {where_the_load_is(own=True)}")
     floors = await measure_floor(setup.directory, FLOOR_SECONDS)
     floor = floors.result(setup.directory)
     results = [("bare gRPC for Python, without raftmq", floor)]
-    _show(floor, setup)
+    _show_result(floor, setup)
     failed = []
     for name, benchmark in benchmarks:
         output.print_notice(f"running: {name}")
@@ -160,13 +160,13 @@ async def _run_all(
             failed.append(name)
             continue
         results.append((name, result))
-        _show(result, setup)
+        _show_result(result, setup)
         if not result.passed:
             failed.append(name)
     return results, failed
 
 
-def _show(result: Result, setup: Setup) -> None:
+def _show_result(result: Result, setup: CommonBenchOptions) -> None:
     if not setup.as_json:
         output.show(result.render())
 

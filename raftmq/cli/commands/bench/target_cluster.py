@@ -40,7 +40,7 @@ class BenchCluster:
         self.is_own = own
         self._nodes = nodes
 
-    def require_own(self) -> None:
+    def require_own_cluster(self) -> None:
         """Raise CommandError unless the benchmark started the nodes itself."""
         assert self.own_cluster is not None
 
@@ -99,7 +99,7 @@ class BenchCluster:
 
         complaint = "has partitions without a leader"
         return await _await_or_fail(
-            cluster_launcher.wait_topic(self.client, topic, all_have_leaders, complaint, SETTLE_SECONDS)
+            cluster_launcher.wait_for_topic_state(self.client, topic, all_have_leaders, complaint, SETTLE_SECONDS)
         )
 
     async def wait_in_sync(self, topic: str) -> TopicDescription:

@@ -35,7 +35,7 @@ _HEALTH_CHECK = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\
 
 
 @dataclass(slots=True)
-class Freezes:
+class HealthCheckResults:
     """The results of the health checks during one operation."""
 
     first_answer_at: float | None = None
@@ -44,7 +44,7 @@ class Freezes:
 
 
 @frozen
-class Start:
+class StartupCost:
     """The cost of one start of a node, from its launch until it serves all its data."""
 
     cpu_seconds: float
@@ -94,21 +94,23 @@ class WatchedNode:
             await asyncio.sleep(0.1)
         return now
 
-    async def start(self, serves: Callable[[], Awaitable[bool]]) -> Start:
+    async def start(self, serves: Callable[[], Awaitable[bool]]) -> StartupCost:
         """Start the node, and wait until `serves` returns true. Raises CommandError."""
         began = time.monotonic()
         await self._cluster.start(NODE)
         async with self.watch_for_freezes() as freezes:
             while not await self._is_listening():
-                self._check_start(began)
+                self._check_startup_progress(began)
                 await asyncio.sleep(POLL_SECONDS)
             self.client = await connect(self.address).__aenter__()
             self._is_connected = True
             while not await _condition_holds(serves) or freezes.first_answer_at is None:
-                self._check_start(began)
+                self._check_startup_progress(began)
                 await asyncio.sleep(5 * POLL_SECONDS)
             ended = self.read_counters()
-        return Start(ended.cpu_seconds, ended.at - began, freezes.first_answer_at - began, freezes.longest_seconds)
+        return StartupCost(
+            ended.cpu_seconds, ended.at - began, freezes.first_answer_at - began, freezes.longest_seconds
+        )
 
     async def stop(self, *, kill: bool) -> None:
         """End the node's process with SIGKILL or SIGTERM, if it runs."""
@@ -129,9 +131,9 @@ class WatchedNode:
         return f"exit code {process.returncode}: {error.decode(errors='replace')}" if process.returncode else ""
 
     @asynccontextmanager
-    async def watch_for_freezes(self) -> AsyncIterator[Freezes]:
+    async def watch_for_freezes(self) -> AsyncIterator[HealthCheckResults]:
         """Check the node's health continuously during the block, which must leave this event loop mostly idle."""
-        freezes = Freezes()
+        freezes = HealthCheckResults()
         is_over = False
 
         async def check_again_and_again() -> None:
@@ -157,7 +159,7 @@ class WatchedNode:
         is_over = True
         await checking  # a freeze that is in progress counts in full
 
-    def _check_start(self, began: float) -> None:
+    def _check_startup_progress(self, began: float) -> None:
         if self.read_counters().at > began + TIMEOUT_SECONDS:
             raise CommandError(f"the node does not serve its data: {self._cluster.log_tail(NODE)}")
 

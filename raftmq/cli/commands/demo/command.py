@@ -18,7 +18,7 @@ from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, 
 from raftmq.cli.commands.demo import dataset
 from raftmq.cli.commands.demo.dataset import Dataset, DatasetError
 from raftmq.cli.commands.demo.failover import Demo, Report
-from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
+from raftmq.cli.commands.demo.flash_sale import FlashSale, SaleResults
 from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -26,7 +26,7 @@ from raftmq.cli.input.options import DelimiterOption, EncodingOption, build_read
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import Address, ClusterConfig, load
 from raftmq.config.certificates import secured_config
-from raftmq.testing.cluster_launcher import HOST, entry, free_ports, with_nodes
+from raftmq.testing.cluster_launcher import HOST, entry, free_ports, make_config_for_nodes
 
 ROWS_MIN = 4
 """The minimum number of rows. A smaller dataset cannot be split at one half and at three quarters."""
@@ -100,7 +100,7 @@ def demo(
                 loaded_data = await _load_dataset(None, records, directory, view)
         passed = False
         try:
-            report: Sale | Report
+            report: SaleResults | Report
             if loaded_data is None:
                 report = await FlashSale(cluster, seconds, view).run()
             else:
@@ -111,7 +111,7 @@ def demo(
             else:
                 output.show(report.render())
         finally:
-            await _end(cluster, directory, view, keep=keep, passed=passed)
+            await _clean_up_cluster(cluster, directory, view, keep=keep, passed=passed)
         if not passed:
             raise typer.Exit(ExitCode.FAILED)
 
@@ -160,7 +160,7 @@ async def _start_nodes(config: Path, directory: Path, view: View, *, tls: bool) 
     view.print_event(f"up: {pids}")
 
 
-async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:
+async def _clean_up_cluster(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:
     if keep:
         view.print_event(f"the cluster is still running: raftmq cluster status --config {cluster.config_file}")
         view.print_event(f"stop it with: raftmq down --config {cluster.config_file}")
@@ -223,9 +223,9 @@ def demo_config(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig
     else:
         pattern = None
         wanted = [(i, f"rack-{i}", (9400 + i, 9500 + i, 9600 + i)) for i in range(1, NODES_MIN + 1)]
-    if any(process_lookup.bind_problem(Address(HOST, port)) for _, _, ports in wanted for port in ports):
+    if any(process_lookup.bind_failure_reason(Address(HOST, port)) for _, _, ports in wanted for port in ports):
         free = free_ports(3 * len(wanted))
         wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
     nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)
     # Ignore the configured topic defaults, because the demo sets what its topics need.
-    return with_nodes("demo", nodes, pattern)
+    return make_config_for_nodes("demo", nodes, pattern)

@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history.history import FOREIGN, History, Replica
+from raftmq.testing.history.history import FOREIGN, History, ReplicaFingerprint
 from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.log_integrity import (
     no_duplicate,
@@ -85,7 +85,11 @@ def digest(value: bytes | None) -> bytes:
 
 
 def verify_delivery(
-    rows: int, sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica], nodes: Iterable[int]
+    rows: int,
+    sent: Sequence[SentRecord],
+    read: Sequence[ReadRecord],
+    replicas: Sequence[ReplicaFingerprint],
+    nodes: Iterable[int],
 ) -> tuple[Check, ...]:
     """Check that all `rows` were acknowledged and read back once, unchanged and in order, and that replicas match."""
     acknowledged = [record for record in sent if record.offset >= 0]
@@ -99,7 +103,7 @@ def verify_delivery(
     count = f"{len(read):,} records read"
     lost = partial(no_lost_write, bounds=Bounds())
     return (
-        _check("all acknowledged", [f"row {row}" for row in missing], f"{rows:,} rows"),
+        _check_from_violations("all acknowledged", [f"row {row}" for row in missing], f"{rows:,} rows"),
         _check_properties(
             "nothing lost", history, (lost,), f"{len(acknowledged):,} acknowledged, all read back unchanged"
         ),
@@ -116,7 +120,9 @@ def verify_delivery(
     )
 
 
-def _build_history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[Replica]) -> History:
+def _build_history(
+    sent: Sequence[SentRecord], read: Sequence[ReadRecord], replicas: Sequence[ReplicaFingerprint]
+) -> History:
     """Convert the sent and consumed records to the history that is checked for loss, duplicates and reordering.
 
     Each key counts as a client with ordered records, and an altered record counts as one that was never sent.
@@ -130,16 +136,16 @@ def _build_history(sent: Sequence[SentRecord], read: Sequence[ReadRecord], repli
         history.texts[record.row] = f"row {record.row}"
     for stored in sorted(read, key=lambda record: (record.partition, record.offset)):
         is_same = contents.get(stored.row) == (stored.key, stored.digest)
-        history.add_stored(f"{stored.partition}", stored.offset, stored.row if is_same else FOREIGN)
+        history.append_to_final_log(f"{stored.partition}", stored.offset, stored.row if is_same else FOREIGN)
     return history
 
 
-def _format_compared_replicas(replicas: Sequence[Replica]) -> str:
+def _format_compared_replicas(replicas: Sequence[ReplicaFingerprint]) -> str:
     ends = {replica.partition: replica.log_index for replica in replicas}
     return f"partition (at log index): {', '.join(f'{name} at {index:,}' for name, index in sorted(ends.items()))}"
 
 
-def _missing_replica_problems(replicas: Sequence[Replica], nodes: Iterable[int]) -> list[str]:
+def _missing_replica_problems(replicas: Sequence[ReplicaFingerprint], nodes: Iterable[int]) -> list[str]:
     """Return one problem description for each replica that is empty or missing from its node's report."""
     reported = {(replica.node, replica.partition) for replica in replicas}
     partitions = sorted({partition for _, partition in reported})
@@ -164,12 +170,12 @@ def _check_properties(
     fails if they find a violation or `violations` is not empty.
     """
     findings = [check(history) for check in properties]
-    return _check(
+    return _check_from_violations(
         name, [*violations, *(violation for finding in findings for violation in finding.violations)], evidence
     )
 
 
-def _check(name: str, violations: Sequence[str], evidence: str) -> Check:
+def _check_from_violations(name: str, violations: Sequence[str], evidence: str) -> Check:
     if not violations:
         return Check(name, True, evidence)
     more = ", ..." if len(violations) > SHOWN else ""

@@ -23,7 +23,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.testing import cluster_launcher, statistics
-from raftmq.testing.history.history import Replica
+from raftmq.testing.history.history import ReplicaFingerprint
 from raftmq.testing.statistics import Percentiles, Sample
 
 TOPIC = "flights"
@@ -63,7 +63,7 @@ class Demo:
     def __init__(self, cluster: LocalCluster, dataset: Dataset, rows: int, view: View) -> None:
         self._cluster = cluster
         self._dataset = dataset
-        self._rows = rows
+        self._row_count = rows
         self._view = view
         self._last_batch: BatchReceipt | None = None
 
@@ -87,12 +87,14 @@ class Demo:
             records=produced.acknowledged,
             payload_bytes=produced.payload_bytes,
             produce_seconds=produced.ended - produced.began,
-            ack_latency=statistics.latencies(produced.batches),
+            ack_latency=statistics.latency_percentiles(produced.batches),
             killed_node=produced.killed,
-            standstill=statistics.longest_pauses(produced.batches, produced.killed_at, recovered_at),
+            standstill=statistics.longest_pause_by_partition(produced.batches, produced.killed_at, recovered_at),
             recovery_seconds=recovered_at - produced.restarted_at,
             read_seconds=read_seconds,
-            checks=checks.verify_delivery(self._rows, produced.sent, read, replicas, self._cluster.nodes[:REPLICAS]),
+            checks=checks.verify_delivery(
+                self._row_count, produced.sent, read, replicas, self._cluster.nodes[:REPLICAS]
+            ),
         )
 
     # -- produce, kill, restart ------------------------------------------------------------------------------------
@@ -100,22 +102,22 @@ class Demo:
     async def _produce(self, client: Client) -> ProduceResults:
         loop = asyncio.get_running_loop()
         produced = ProduceResults(began=loop.time())
-        self._view.print_event(f"producing {self._rows:,} records of {self._dataset.name} with acks=all")
-        with self._view.show_phase("produce", self._rows, "acknowledged") as advance:
+        self._view.print_event(f"producing {self._row_count:,} records of {self._dataset.name} with acks=all")
+        with self._view.show_phase("produce", self._row_count, "acknowledged") as advance:
             async with client.producer(TOPIC, acks=Acks.ALL, buffer_bytes=BUFFER_BYTES) as producer:
                 await self._send_all(client, producer, produced, advance)
-                await self._drain(producer, produced, advance)
+                await self._flush_producer(producer, produced, advance)
         if produced.failure is not None:
             raise produced.failure
         self._view.print_event(f"all {produced.acknowledged:,} acknowledged")
         return produced
 
     async def _send_all(self, client: Client, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
-        for record in self._dataset.records(self._rows):
-            if record.row == self._rows // 2:
+        for record in self._dataset.records(self._row_count):
+            if record.row == self._row_count // 2:
                 await self._kill_busiest(client, produced)
-            elif record.row == self._rows * 3 // 4:
-                await self._restart(client, produced)
+            elif record.row == self._row_count * 3 // 4:
+                await self._restart_killed_node(client, produced)
             receipt = await producer.enqueue(record.value, key=record.key)
             sent = SentRecord(record.row, record.key, checks.digest(record.value))
             receipt.add_done_callback(partial(self._on_receipt, produced, sent))
@@ -127,11 +129,11 @@ class Demo:
             if produced.failure is not None:
                 return
 
-    async def _drain(self, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
+    async def _flush_producer(self, producer: Producer, produced: ProduceResults, advance: Advance) -> None:
         await producer.flush()
         await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
         produced.ended = asyncio.get_running_loop().time()
-        advance(self._rows)
+        advance(self._row_count)
 
     def _on_receipt(self, produced: ProduceResults, sent: SentRecord, receipt: asyncio.Future[RecordReceipt]) -> None:
         if receipt.cancelled():
@@ -166,7 +168,7 @@ class Demo:
             style="bold red",
         )
 
-    async def _restart(self, client: Client, produced: ProduceResults) -> None:
+    async def _restart_killed_node(self, client: Client, produced: ProduceResults) -> None:
         """Restart the killed node, and monitor how it catches up while producing continues."""
         await self._cluster.start(produced.killed)
         produced.restarted_at = asyncio.get_running_loop().time()
@@ -189,7 +191,7 @@ class Demo:
         loop = asyncio.get_running_loop()
         began = loop.time()
         read: list[ReadRecord] = []
-        with self._view.show_phase("read back", self._rows, "records") as advance:
+        with self._view.show_phase("read back", self._row_count, "records") as advance:
             async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
                 async for batch in consumer.batches():
                     read += [
@@ -200,7 +202,7 @@ class Demo:
         self._view.print_event(f"{len(read):,} records read back")
         return read, loop.time() - began
 
-    async def _compare_replicas(self, client: Client) -> Sequence[Replica]:
+    async def _compare_replicas(self, client: Client) -> Sequence[ReplicaFingerprint]:
         """Return the log index and log checksum of every replica, polling until the indexes agree or the time is up.
 
         A node that has just come back may not respond yet, or may not know the topic's name until it has caught up.
@@ -217,7 +219,7 @@ class Demo:
                 await asyncio.sleep(POLL_SECONDS)
 
 
-async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
+async def _replicas_of(client: Client, node: NodeId) -> list[ReplicaFingerprint]:
     """Return a node's replicas of the topic, or [] while it cannot be reached."""
     try:
         states = await client.cluster.list_replicas(node, topics=[TOPIC])
@@ -226,7 +228,7 @@ async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
             raise
         return []
     return [
-        Replica(node, f"{state.partition}", state.chain_index, state.chain_hash.hex(), state.log_end_offset)
+        ReplicaFingerprint(node, f"{state.partition}", state.chain_index, state.chain_hash.hex(), state.log_end_offset)
         for state in states
     ]
 

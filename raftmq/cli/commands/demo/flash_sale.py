@@ -43,7 +43,7 @@ GROWTH_MAX_MIB = 64
 
 
 @dataclass(slots=True)
-class Sale:
+class SaleResults:
     """The results of the flash sale demo, which overloads a topic. Records are identified by their sequence numbers."""
 
     seconds: int
@@ -99,22 +99,25 @@ class FlashSale:
     def __init__(self, cluster: LocalCluster, seconds: int, view: View) -> None:
         self._cluster = cluster
         self._view = view
-        self._sale = Sale(seconds)
-        self._hurry = asyncio.Event()
+        self._results = SaleResults(seconds)
+        self._overload_ended = asyncio.Event()
         """This is set when the overload ends. The workers then drain the backlog as fast as they can."""
         self._all_served = asyncio.Event()
         self._due = 0.0
 
-    async def run(self) -> Sale:
+    async def run(self) -> SaleResults:
         """Run the flash sale demo. Raises RaftmqError if the cluster does not respond."""
         async with raftmq.connect(self._cluster.bootstrap, tls=self._cluster.config.client_tls) as client:
             await client.admin.create_topic(TOPIC, partitions=PARTITIONS, max_depth_records=DEPTH)
-            tasks = {asyncio.create_task(self._work(client)), asyncio.create_task(self._watch())}
+            tasks = {
+                asyncio.create_task(self._run_queue_worker(client)),
+                asyncio.create_task(self._monitor_memory_and_backlog()),
+            }
             try:
                 await self._send_overload()
                 self._view.print_event("the overload is over: the workers are draining the backlog")
-                self._hurry.set()
-                self._sample_progress()
+                self._overload_ended.set()
+                self._signal_if_all_served()
                 async with asyncio.timeout(120):
                     await self._all_served.wait()
             except TimeoutError:
@@ -124,7 +127,7 @@ class FlashSale:
                     task.cancel()
                 await asyncio.wait(tasks)
         self._check_outcome()
-        return self._sale
+        return self._results
 
     # -- buyers --------------------------------------------------------------------------------------------------------
 
@@ -132,7 +135,7 @@ class FlashSale:
         """Send records at ten times the rate that the consumers can process, without waiting for earlier sends to
         finish.
         """
-        sale = self._sale
+        sale = self._results
         loop = asyncio.get_running_loop()
         tls = self._cluster.config.client_tls
         credentials = None if tls is None else Credentials(tls)
@@ -141,7 +144,7 @@ class FlashSale:
             for node in self._cluster.config.nodes
         ]
         await asyncio.gather(*(self._offer_batch(node, partition) for partition, node in enumerate(nodes)))
-        sale.memory_before = self._memory()
+        sale.memory_before = self._memory_mib_by_node()
         self._view.print_event(
             f"{DRAIN_PER_S * RUSH:,} records/s are offered, {DRAIN_PER_S:,} records/s can be processed"
         )
@@ -158,7 +161,7 @@ class FlashSale:
 
     async def _offer_batch(self, node: NodeChannel, partition: int) -> None:
         """Send one batch of the demo's records without retries, and record whether it was accepted."""
-        sale = self._sale
+        sale = self._results
         numbers = range(sale.offered, sale.offered + BASKET)
         sale.offered += BASKET
         records = [types_pb2.Record(value=str(number).encode().ljust(RECORD_BYTES)) for number in numbers]
@@ -177,35 +180,35 @@ class FlashSale:
 
     # -- workers -------------------------------------------------------------------------------------------------------
 
-    async def _work(self, client: raftmq.Client) -> None:
+    async def _run_queue_worker(self, client: raftmq.Client) -> None:
         async with client.queue(TOPIC, WORKERS, prefetch=CONCURRENCY) as worker:
-            await worker.run(self._serve, concurrency=CONCURRENCY)
+            await worker.run(self._handle_message, concurrency=CONCURRENCY)
 
-    async def _serve(self, message: QueueMessage) -> None:
+    async def _handle_message(self, message: QueueMessage) -> None:
         now = asyncio.get_running_loop().time()
         self._due = max(self._due + 1 / DRAIN_PER_S, now - 0.1)
-        if not self._hurry.is_set():
+        if not self._overload_ended.is_set():
             await asyncio.sleep(max(0.0, self._due - now))
-        self._sale.served.add(int(message.value or b"-1"))
-        self._sample_progress()
+        self._results.served.add(int(message.value or b"-1"))
+        self._signal_if_all_served()
 
-    def _sample_progress(self) -> None:
-        if self._hurry.is_set() and self._sale.accepted <= self._sale.served:
+    def _signal_if_all_served(self) -> None:
+        if self._overload_ended.is_set() and self._results.accepted <= self._results.served:
             self._all_served.set()
 
     # -- watchers ------------------------------------------------------------------------------------------------------
 
-    async def _watch(self) -> None:
-        sale = self._sale
+    async def _monitor_memory_and_backlog(self) -> None:
+        sale = self._results
         turn = 0
         while True:
             await asyncio.sleep(0.5)
-            for node, resident in self._memory().items():
+            for node, resident in self._memory_mib_by_node().items():
                 sale.memory_peak[node] = max(resident, sale.memory_peak.get(node, 0))
             sale.deepest = max(sale.deepest, await asyncio.to_thread(self._largest_backlog))
             turn += 1
             if turn % 4 == 0:
-                memory = " ".join(str(mib) for mib in self._memory().values())
+                memory = " ".join(str(mib) for mib in self._memory_mib_by_node().values())
                 self._view.print_event(
                     f"offered {sale.offered:,}, accepted {len(sale.accepted):,}, refused {sale.refused:,}, "
                     f"served {len(sale.served):,}; nodes have {memory} MiB"
@@ -221,12 +224,12 @@ class FlashSale:
             deepest = max([deepest, *(float(line.rsplit(" ", 1)[1]) for line in answered)])
         return int(deepest)
 
-    def _memory(self) -> dict[int, int]:
+    def _memory_mib_by_node(self) -> dict[int, int]:
         pids = {int(node): self._cluster.pid(node) for node in self._cluster.nodes}
         return {node: resource_usage.read(pid).memory_bytes >> 20 for node, pid in pids.items() if pid is not None}
 
     def _check_outcome(self) -> None:
-        sale = self._sale
+        sale = self._results
         lost = sale.accepted - sale.served
         strange = sale.served - sale.accepted - sale.doubtful
         growth = {node: sale.memory_peak[node] - mib for node, mib in sale.memory_before.items()}

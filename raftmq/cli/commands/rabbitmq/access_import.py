@@ -15,7 +15,7 @@ from raftmq.client import Client
 from raftmq.client.access_rules import AccessRule, AccessRules, from_rule, to_rule
 from raftmq.errors import AlreadyExists, PermissionDenied, PreconditionFailed
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, PlannedUser
-from raftmq.server.definitions.rabbitmq.purge_permission import limit_purging
+from raftmq.server.definitions.rabbitmq.purge_permission import drop_unsafe_purge_rules
 
 DEFAULT_ADMINISTRATOR = "admin"
 """The administrator in the configuration that ``raftmq init --tls`` writes."""
@@ -29,16 +29,16 @@ async def import_access(client: Client, plan: AccessPlan, result: ImportResult, 
     """
     try:
         if plan.users:
-            await _import(client, plan, result, dry_run)
+            await _import_users_and_rules(client, plan, result, dry_run)
     except (PermissionDenied, PreconditionFailed) as error:
         plan.left_out.add("users and permissions", error.message, *plan.users)
 
 
-async def _import(client: Client, plan: AccessPlan, result: ImportResult, dry_run: bool) -> None:
+async def _import_users_and_rules(client: Client, plan: AccessPlan, result: ImportResult, dry_run: bool) -> None:
     existing = set(await client.users.list())
     present = await client.admin.list_rules()
-    limit_purging(plan, map(to_rule, present.rules))
-    granted = _grants(present.rules)
+    drop_unsafe_purge_rules(plan, map(to_rule, present.rules))
+    granted = _flatten_rules(present.rules)
     users = dict(plan.users)
     new = [name for name, user in users.items() if user.make_verifiers is not None and name not in existing]
     for name in _find_privileged_users(new, plan, present, granted):
@@ -51,7 +51,7 @@ async def _import(client: Client, plan: AccessPlan, result: ImportResult, dry_ru
     result.made["users"], result.present["users"] = len(new), len(existing & users.keys())
 
     wanted = [from_rule(rule) for user in users.values() for rule in user.rules.values()]
-    missing = [rule for rule in wanted if not _grants([rule]) <= granted]
+    missing = [rule for rule in wanted if not _flatten_rules([rule]) <= granted]
     if missing and not dry_run:
         await client.admin.add_rules(sorted(missing, key=lambda rule: not rule.deny))
     result.made["acls"], result.present["acls"] = len(missing), len(wanted) - len(missing)
@@ -64,7 +64,7 @@ _Grant = tuple[str, str, str, str, bool]
 """A user, a resource type, a name, an operation, and whether it is allowed rather than denied."""
 
 
-def _grants(rules: Iterable[AccessRule]) -> set[_Grant]:
+def _flatten_rules(rules: Iterable[AccessRule]) -> set[_Grant]:
     return {
         (rule.user, rule.resource, rule.name, operation, is_allowed)
         for rule in rules
@@ -81,7 +81,7 @@ def _find_privileged_users(names: list[str], plan: AccessPlan, present: AccessRu
 
     RabbitMQ's administrators are exempt, because they were trusted with everything there.
     """
-    planned = _grants(from_rule(rule) for name in names for rule in plan.users[name].rules.values())
+    planned = _flatten_rules(from_rule(rule) for name in names for rule in plan.users[name].rules.values())
     stronger = {user for user, *_, is_allowed in granted - planned if is_allowed}
     stronger.update(present.administrators if present.are_enforced else [DEFAULT_ADMINISTRATOR])
     return [name for name in names if name in stronger and not plan.users[name].is_administrator]

@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code
-from raftmq.protocols.amqp.wire.message_envelope import route_of
+from raftmq.protocols.amqp.wire.message_envelope import encode_exchange_and_key
 from raftmq.protocols.amqp.wire.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
 
 FORM = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://"
@@ -112,14 +112,14 @@ class SourceQueueConsumer:
         self._address = address
         self._reader = reader
         self._writer = writer
-        self._unread = b""
-        self._answers: deque[tuple[str, SimpleNamespace]] = deque()
-        self._arrived: list[SourceDelivery] = []
-        self._deliver = SimpleNamespace()
-        self._properties = b""
-        self._body: list[bytes] = []
-        self._left = 0
-        self._consumer = ""
+        self._unparsed_bytes = b""
+        self._received_replies: deque[tuple[str, SimpleNamespace]] = deque()
+        self._ready_deliveries: list[SourceDelivery] = []
+        self._deliver_arguments = SimpleNamespace()
+        self._message_properties = b""
+        self._body_chunks: list[bytes] = []
+        self._body_bytes_left = 0
+        self._consumer_tag = ""
         self._is_cancelled = False
 
     async def sign_in(self) -> None:
@@ -127,9 +127,11 @@ class SourceQueueConsumer:
         self._writer.write(methods.PROTOCOL)
         await self._wait_for_reply("connection.start")
         response = f"\0{address.user}\0{address.password}".encode()
-        self._send("connection.start_ok", properties=_ABOUT_ME, mechanism="PLAIN", response=response, locale="en_US")
+        self._send_method(
+            "connection.start_ok", properties=_ABOUT_ME, mechanism="PLAIN", response=response, locale="en_US"
+        )
         offered = await self._wait_for_reply("connection.tune")
-        self._send(
+        self._send_method(
             "connection.tune_ok",
             channels=_CHANNEL,
             frame_bytes=offered.frame_bytes or FRAME_BYTES,
@@ -153,16 +155,16 @@ class SourceQueueConsumer:
 
     async def consume(self) -> None:
         await self._call_method("basic.qos", count=PREFETCH)
-        self._consumer = (await self._call_method("basic.consume", name=self.queue)).tag
+        self._consumer_tag = (await self._call_method("basic.consume", name=self.queue)).tag
 
     def stop(self) -> None:
         """Cancel the AMQP consumer. Messages that the broker has already sent can still be received with `take`."""
-        self._send("basic.cancel", tag=self._consumer)
+        self._send_method("basic.cancel", tag=self._consumer_tag)
 
     @property
     def has_stopped(self) -> bool:
         """Whether the consumer is cancelled and all messages that were in flight have been taken."""
-        return self._is_cancelled and not self._arrived
+        return self._is_cancelled and not self._ready_deliveries
 
     async def close(self) -> None:
         """Close the connection, and wait until the broker has processed all acknowledgements."""
@@ -170,31 +172,31 @@ class SourceQueueConsumer:
         await self._call_method("connection.close", code=200)
 
     def acknowledge(self, tag: int, *, with_earlier: bool) -> None:
-        self._send("basic.ack", tag=tag, multiple=with_earlier)
+        self._send_method("basic.ack", tag=tag, multiple=with_earlier)
 
     async def take(self, wait_s: float) -> list[SourceDelivery]:
         """Return the next messages, or [] if none arrives within `wait_s`."""
-        while not self._arrived and not self._is_cancelled and await self._read(wait_s):
+        while not self._ready_deliveries and not self._is_cancelled and await self._read(wait_s):
             pass
-        arrived = self._arrived
-        self._arrived = []
+        arrived = self._ready_deliveries
+        self._ready_deliveries = []
         return arrived
 
     # -- frames ------------------------------------------------------------------------------------------------------
 
-    def _send(self, name: str, /, **values: Any) -> None:
+    def _send_method(self, name: str, /, **values: Any) -> None:
         if not self._writer.is_closing():  # otherwise the next read reports the error
             channel = 0 if name.startswith("connection.") else _CHANNEL
             self._writer.write(methods.frame(METHOD, channel, methods.encode(name, **values)))
 
     async def _call_method(self, name: str, /, **values: Any) -> SimpleNamespace:
-        self._send(name, **values)
+        self._send_method(name, **values)
         return await self._wait_for_reply(f"{name}_ok")
 
     async def _wait_for_reply(self, name: str) -> SimpleNamespace:
         while True:
-            while self._answers:
-                if (answer := self._answers.popleft())[0] == name:  # other replies belong to cancelled calls
+            while self._received_replies:
+                if (answer := self._received_replies.popleft())[0] == name:  # other replies belong to cancelled calls
                     return answer[1]
             if not await self._read(SILENCE_S):
                 raise self._connection_error(f"has not answered for {SILENCE_S:.0f} s")
@@ -213,7 +215,7 @@ class SourceQueueConsumer:
             raise self._connection_error(f"was disconnected: {error.strerror or error}") from None
         if not chunk:
             raise self._connection_error("has closed the connection")
-        data = self._unread + chunk
+        data = self._unparsed_bytes + chunk
         at = 0
         try:
             while len(data) - at >= FRAME_HEAD.size:
@@ -229,26 +231,34 @@ class SourceQueueConsumer:
             hint = "the usual AMQP port is 5672, or 5671 with TLS (amqps://)"
             message = f"{self._address} does not speak AMQP 0-9-1: {error}"
             raise CommandError(message, hint=hint, code=ExitCode.UNAVAILABLE) from None
-        self._unread = data[at:]
+        self._unparsed_bytes = data[at:]
         return True
 
     def _on_frame(self, kind: int, payload: bytes) -> None:
         if kind == METHOD:
             self._on_method(*methods.decode(payload))
         elif kind == HEADER:
-            self._left, self._properties, self._body = int.from_bytes(payload[4:12], "big"), payload[12:], []
+            self._body_bytes_left, self._message_properties, self._body_chunks = (
+                int.from_bytes(payload[4:12], "big"),
+                payload[12:],
+                [],
+            )
         elif kind == BODY:
-            self._body.append(payload)
-            self._left -= len(payload)
-        if kind in (HEADER, BODY) and not self._left:
-            route = route_of(self._deliver.exchange, self._deliver.key)
-            self._arrived.append(SourceDelivery(self._deliver.tag, route, self._properties, b"".join(self._body)))
+            self._body_chunks.append(payload)
+            self._body_bytes_left -= len(payload)
+        if kind in (HEADER, BODY) and not self._body_bytes_left:
+            route = encode_exchange_and_key(self._deliver_arguments.exchange, self._deliver_arguments.key)
+            self._ready_deliveries.append(
+                SourceDelivery(
+                    self._deliver_arguments.tag, route, self._message_properties, b"".join(self._body_chunks)
+                )
+            )
 
     def _on_method(self, name: str, values: SimpleNamespace) -> None:
         if name == "basic.deliver":
-            self._deliver = values
+            self._deliver_arguments = values
         elif name in ("channel.close", "connection.close"):
-            self._send(f"{name}_ok")
+            self._send_method(f"{name}_ok")
             code = ExitCode.UNAVAILABLE if values.code == Code.CONNECTION_FORCED else ExitCode.REFUSED
             raise CommandError(f"{self._address} reported: {values.text.decode(errors='replace')}", code=code)
         elif name == "basic.cancel_ok":
@@ -258,4 +268,4 @@ class SourceQueueConsumer:
                 f"stopped delivering from queue {self.queue}: the queue was deleted, or its node is down"
             )
         else:
-            self._answers.append((name, values))
+            self._received_replies.append((name, values))

@@ -16,16 +16,16 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, client_command
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
-from raftmq.cli.commands.rabbitmq.message_transfer import Move
+from raftmq.cli.commands.rabbitmq.message_transfer import QueueTransfer
 from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, import_topology
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import build_read_options
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
-from raftmq.protocols.amqp.declarations import from_label
+from raftmq.protocols.amqp.declarations import parse_stored_declaration
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plans_of
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, plan_vhost_imports, skipped_global_definitions
 
 app = typer.Typer(help="Migrate from RabbitMQ: import definitions and move messages.", no_args_is_help=True)
 
@@ -76,14 +76,17 @@ async def import_definitions(
     async with target.client() as client:
         with output.notices.status("importing"):
             vhosts, new = await vhost_selection.destinations_of_import(client, exported, vhosts, vhost, into)
-            plans = plans_of(exported, vhosts)
+            plans = plan_vhost_imports(exported, vhosts)
             access = AccessPlan() if skip_users else access_plan_of(exported, vhosts, all_users=vhost is None)
             outcome = await import_topology(client, plans, new, dry_run=dry_run)
             await import_access(client, access, outcome, dry_run=dry_run)
-    _show(*_collect_remarks(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json)
+    _show_import_result(
+        *_collect_skipped_and_changed(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json
+    )
     if outcome.missing_vhosts:
         raise CommandError(
-            f"the queues and exchanges of {output.plural(outcome.missing_vhosts, 'virtual host')} were not imported",
+            f"the queues and exchanges of {output.format_count(outcome.missing_vhosts, 'virtual host')} were not "
+            f"imported",
             hint="remove the cause that is listed above, or import one into / with --vhost NAME --into /",
             code=ExitCode.REFUSED,
         )
@@ -95,7 +98,7 @@ async def import_definitions(
         )
 
 
-def _collect_remarks(
+def _collect_skipped_and_changed(
     exported: Definitions, vhosts: Collection[str], plans: Sequence[Plan], access: AccessPlan
 ) -> tuple[Remarks, Remarks]:
     """Collect the objects that a RabbitMQ import skipped, and those that it changed, with the reasons.
@@ -110,7 +113,7 @@ def _collect_remarks(
         for collected, remarks in ((left_out, part.left_out), (changed, part.changed)):
             for (what, why), names in remarks.items():
                 collected.add(what, why, *(name + suffix for name in names))
-    for (what, why), names in left_out_of_file(exported).items():
+    for (what, why), names in skipped_global_definitions(exported).items():
         left_out.add(what, why, *names)
     left_out.add(
         "virtual hosts", "they were not selected", *(name for name in exported.vhost_names if name not in vhosts)
@@ -118,7 +121,9 @@ def _collect_remarks(
     return left_out, changed
 
 
-def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run: bool, as_json: bool) -> None:
+def _show_import_result(
+    left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run: bool, as_json: bool
+) -> None:
     counts = {"made": outcome.made, "altered": outcome.altered, "present": outcome.present}
     remarks = {"left_out": left_out, "changed": changed, "conflicts": outcome.conflicts}
     if as_json:
@@ -137,7 +142,7 @@ def _show(left_out: Remarks, changed: Remarks, outcome: ImportResult, *, dry_run
         for (what, why), names in section.items():
             more = f", and {len(names) - NAMES_SHOWN:,} more (--json lists all)" if len(names) > NAMES_SHOWN else ""
             for line in (f"  {what}: {', '.join([*names][:NAMES_SHOWN])}{more}", f"    {why}"):
-                output.print_text(output.printable(line))
+                output.print_text(output.make_printable(line))
 
 
 def _remarks_to_json(remarks: Remarks) -> list[dict[str, object]]:
@@ -203,15 +208,17 @@ async def move(
             ready, consumers = await opened.count()
             if consumers:
                 output.print_notice(
-                    f"{queue} has {output.plural(consumers, 'consumer')} in RabbitMQ: the messages that they receive "
-                    "are not moved"
+                    f"{queue} has {output.format_count(consumers, 'consumer')} in RabbitMQ: the messages that they "
+                    f"receive are not moved"
                 )
-            with _progress(None if follow else ready) as progress:
-                moving = Move(opened, producer, from_label(topic.amqp_settings), client.time_ms, progress)
+            with _progress_bar(None if follow else ready) as progress:
+                moving = QueueTransfer(
+                    opened, producer, parse_stored_declaration(topic.amqp_settings), client.time_ms, progress
+                )
                 await _run_move(moving, None if follow else ready, as_json=as_json)
 
 
-async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
+async def _run_move(moving: QueueTransfer, wanted: int | None, *, as_json: bool) -> None:
     """Move a queue's messages from RabbitMQ, and print the result. After the first Ctrl-C, the messages in flight are
     finished.
     """
@@ -231,7 +238,7 @@ async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
             await moving.source.close()
         raise
     finally:
-        summary = f"moved {output.plural(moving.moved, 'message')}" + (
+        summary = f"moved {output.format_count(moving.moved, 'message')}" + (
             f"; {left:,} remain in the source queue" if left else ""
         )
         output.show_result({"moved": moving.moved, "left": left}, summary, as_json=as_json)
@@ -240,7 +247,7 @@ async def _run_move(moving: Move, wanted: int | None, *, as_json: bool) -> None:
 
 
 @contextmanager
-def _progress(total: int | None) -> Iterator[Callable[[int], None]]:
+def _progress_bar(total: int | None) -> Iterator[Callable[[int], None]]:
     columns = TextColumn("{task.completed:,.0f} moved"), BarColumn(), TimeRemainingColumn()
     is_shown = output.notices.is_terminal
     reported_s = time.monotonic()

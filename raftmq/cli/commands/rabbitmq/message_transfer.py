@@ -50,7 +50,7 @@ def record_of(delivery: SourceDelivery, queue: Declaration | None, now_ms: int) 
 
 
 @dataclass
-class Move:
+class QueueTransfer:
     """Moves the messages of one RabbitMQ queue to a raftmq topic."""
 
     source: SourceQueueConsumer
@@ -74,7 +74,7 @@ class Move:
         while not self.is_ending and (wanted is None or self.moved < wanted):
             if deliveries := await self.source.take(QUIET_S):
                 await self._store(deliveries)
-                self._acknowledge()
+                self._acknowledge_stored()
             elif (await self.source.count())[0]:
                 if loop.time() - last_s < STARVED_S:
                     continue
@@ -104,9 +104,9 @@ class Move:
         self.source.stop()
         while not self.source.has_stopped and (deliveries := await self.source.take(SILENCE_S)):
             await self._store(deliveries)
-        self._acknowledge()
+        self._acknowledge_stored()
 
-    def _acknowledge(self) -> None:
+    def _acknowledge_stored(self) -> None:
         if self._stored:
             self.source.acknowledge(self._stored[-1], with_earlier=True)
             self._stored.clear()

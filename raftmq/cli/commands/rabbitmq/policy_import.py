@@ -55,7 +55,7 @@ async def import_policies(
     except (InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
         plan.changed.add("policies", f"{ONLY_IMPORTED}: {error.message}", *(policy.name for policy in plan.policies))
         return
-    plan.leave_policies_to_cluster()
+    plan.undo_policy_effects()
     made["policies"] += len(new)
     for policy in plan.policies:
         if (existing := existing_policies.get((policy.name, policy.is_operator))) is not None:

@@ -39,9 +39,9 @@ from raftmq.protocols.amqp.declarations import (
     EXCHANGE_TYPES,
     GROUP,
     Declaration,
-    expect_same,
-    from_label,
-    group_settings,
+    parse_stored_declaration,
+    require_equivalent,
+    to_queue_group_settings,
 )
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.rabbitmq.import_plan import LOOSE, Exchange, Plan, Queue, Remarks
@@ -95,20 +95,20 @@ async def import_topology(
     )
     outcome = ImportResult()
     for plan in plans:
-        await _Import(client, plan, existing, outcome, dry_run).run(is_new_vhost=plan.vhost in new_vhosts)
+        await _TopologyImporter(client, plan, existing, outcome, dry_run).run(is_new_vhost=plan.vhost in new_vhosts)
     return outcome
 
 
-class _Import:
+class _TopologyImporter:
     def __init__(
         self, client: Client, plan: Plan, existing: _ExistingTopology, outcome: ImportResult, dry_run: bool
     ) -> None:
         self._client = client
         self._plan = plan
         self._dry_run = dry_run
-        self._existing = existing
+        self._existing_topology = existing
         self._outcome = outcome
-        self._different: set[tuple[str, str]] = set()
+        self._conflicting_objects: set[tuple[str, str]] = set()
         """The kind and name of each existing object that differs from its definition."""
 
     async def run(self, *, is_new_vhost: bool) -> None:
@@ -118,8 +118,10 @@ class _Import:
         await self._set_default_queue_type()
         made = self._outcome.made
         existing = self._outcome.present
-        await import_policies(self._client, self._plan, self._existing.other_queues, made, existing, self._dry_run)
-        existing_exchanges = self._existing.exchanges
+        await import_policies(
+            self._client, self._plan, self._existing_topology.other_queues, made, existing, self._dry_run
+        )
+        existing_exchanges = self._existing_topology.exchanges
         present = {key: existing_exchanges[key] for key in self._plan.exchanges if key in existing_exchanges}
         # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
         await self._import_queues(can_validate=not is_new_vhost)
@@ -143,7 +145,7 @@ class _Import:
         """Set the virtual host's default queue type, unless it has one."""
         plan = self._plan
         wanted = plan.default_queue_type
-        present = self._existing.default_queue_types.get(plan.vhost)
+        present = self._existing_topology.default_queue_types.get(plan.vhost)
         if wanted in ("", present or CLASSIC):
             return
         if present:
@@ -166,16 +168,16 @@ class _Import:
 
     def _is_equivalent(self, kind: str, key: str, present: Declaration, wanted: Declaration) -> bool:
         try:
-            expect_same(present, wanted, self._plan.vhost)
+            require_equivalent(present, wanted, self._plan.vhost)
         except AmqpError as error:
             self._outcome.conflicts.add(kind, str(error).partition(" - ")[2], wanted.name)
-            self._different.add((kind, key))
+            self._conflicting_objects.add((kind, key))
             return False
         return True
 
     async def _import_queues(self, *, can_validate: bool) -> None:
-        topics = self._existing.topics
-        groups = self._existing.groups
+        topics = self._existing_topology.topics
+        groups = self._existing_topology.groups
         outcome = self._outcome
         new: dict[str, Queue] = {}
         changes: list[Change] = []
@@ -183,7 +185,7 @@ class _Import:
             if (topic := topics.get(key)) is None:
                 new[key] = queue
             elif self._is_equivalent(
-                "queues", key, from_label(topic.amqp_settings) or Declaration(key), queue.declared
+                "queues", key, parse_stored_declaration(topic.amqp_settings) or Declaration(key), queue.declared
             ):
                 lacking = self._policy_changes(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
@@ -192,12 +194,12 @@ class _Import:
         if self._dry_run and not can_validate:
             return
         try:
-            await self._create([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
+            await self._create_topics([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
         except ClusterTooOld:
-            await self._create([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
+            await self._create_topics([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
         await self._apply_changes(changes)
 
-    async def _create(self, topics: list[NewTopic]) -> None:
+    async def _create_topics(self, topics: list[NewTopic]) -> None:
         """Create the topics in bulk. If the request times out while a new topic waits for its leader, continue with the
         topics after that one.
         """
@@ -218,7 +220,7 @@ class _Import:
             return []
         if queue.declared.is_stream:
             limits = queue.governed.retention
-            if not (declared := from_label(topic.amqp_settings)) or declared.is_adopted:
+            if not (declared := parse_stored_declaration(topic.amqp_settings)) or declared.is_adopted:
                 return []
             is_same = all(getattr(topic, name) == limit for name, limit in limits.items())
             return [] if is_same else [partial(self._client.admin.alter_topic, topic.name, **limits)]
@@ -230,7 +232,7 @@ class _Import:
             )
             return []
         changes: list[Change] = []
-        wanted: dict[str, Any] = queue.by_policy
+        wanted: dict[str, Any] = queue.policy_overrides
         if replace(settings, **wanted) != settings:
             changes.append(partial(self._client.queues.alter_group, topic.name, GROUP, **wanted))
         if queue.unused_ms not in (topic.unused_ms, queue.declared.arguments.get("x-expires", 0)):
@@ -241,7 +243,7 @@ class _Import:
         changes: dict[str, Change] = {}
         for key, exchange in self._plan.exchanges.items():
             if key in present:
-                self._compare(present[key], exchange)
+                self._compare_exchange(present[key], exchange)
                 continue
             if exchange.alternate in changes:
                 await self._apply_changes([*changes.values()])
@@ -253,9 +255,11 @@ class _Import:
             self._outcome.made["exchanges"] += 1
         await self._apply_changes([*changes.values()])
 
-    def _compare(self, present: ExchangeDescription, wanted: Exchange) -> None:
+    def _compare_exchange(self, present: ExchangeDescription, wanted: Exchange) -> None:
         types = {kind.name.lower(): name for kind, name in EXCHANGE_TYPES.items()}
-        existing = from_label(present.label) or replace(wanted.declared, type=types.get(present.kind, present.kind))
+        existing = parse_stored_declaration(present.label) or replace(
+            wanted.declared, type=types.get(present.kind, present.kind)
+        )
         if self._is_equivalent("exchanges", present.name, existing, wanted.declared):
             self._outcome.present["exchanges"] += 1
             is_named = bool(present.label) and ALTERNATE_EXCHANGE in existing.arguments
@@ -281,7 +285,11 @@ class _Import:
         }
         changes: list[Change] = []
         for (source, binding), bound in self._plan.bindings.items():
-            if self._different & {("exchanges", source), ("exchanges", binding.exchange), ("queues", binding.topic)}:
+            if self._conflicting_objects & {
+                ("exchanges", source),
+                ("exchanges", binding.exchange),
+                ("queues", binding.topic),
+            }:
                 self._plan.left_out.add("bindings", LOOSE, str(bound))
             elif (source, binding) in existing_bindings:
                 self._outcome.present["bindings"] += 1
@@ -313,5 +321,5 @@ def _new_topic(key: str, queue: Queue, cluster_version: int) -> NewTopic:
     if queue.unused_ms:
         settings["unused_ms"] = queue.unused_ms
     return NewTopic(
-        key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed, queue.vhost)}
+        key, partitions=1, settings=settings, queue_groups={GROUP: to_queue_group_settings(queue.governed, queue.vhost)}
     )

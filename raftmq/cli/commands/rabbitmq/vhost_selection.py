@@ -68,9 +68,9 @@ async def destinations_of_import(
     queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
     if existing == {DEFAULT_VHOST} and (earlier := earlier_import(definitions, vhost, queues)):
         notice = f"the queues of virtual host {earlier} are already in /, so the import continues there"
-        output.print_notice(output.printable(f"{notice}; to keep them separate, use --into {earlier}"))
+        output.print_notice(output.make_printable(f"{notice}; to keep them separate, use --into {earlier}"))
         return {earlier: DEFAULT_VHOST}, []
-    _reject_duplicates(definitions, new, queues)
+    _reject_reimported_queues(definitions, new, queues)
     return vhosts, new
 
 
@@ -95,7 +95,7 @@ def earlier_import(definitions: Definitions, vhost: str | None, queues: Collecti
     return chosen if chosen != "/" and is_only_owner else None
 
 
-def _reject_duplicates(definitions: Definitions, new: list[VirtualHost], queues: set[str]) -> None:
+def _reject_reimported_queues(definitions: Definitions, new: list[VirtualHost], queues: set[str]) -> None:
     """Raise CommandError if a virtual host to be created has a queue that an earlier import may have put in ``/``."""
     in_default = queues - {DEFAULT_VHOST.broker_name(queue.name) for queue in definitions.queues if queue.vhost == "/"}
     names = {vhost.name for vhost in new}
@@ -116,6 +116,6 @@ async def destination_of_move(client: Client, source: str) -> VirtualHost:
     """
     vhost = VirtualHost(source)
     if vhost != DEFAULT_VHOST and await existing_vhosts(client) == {DEFAULT_VHOST}:
-        output.print_notice(output.printable(f"raftmq has no virtual host {source}, so the messages go to /"))
+        output.print_notice(output.make_printable(f"raftmq has no virtual host {source}, so the messages go to /"))
         return DEFAULT_VHOST
     return vhost

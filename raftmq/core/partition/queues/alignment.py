@@ -1,4 +1,4 @@
-"""Applies `Align`, which gives records of a mirrored queue group the state that they have in the source cluster.
+"""Applies `AlignWithMirrorSource`, which gives a mirrored queue group's records their state in the source cluster.
 
 This is the only op that reopens a closed record. It leaves leased records alone, but a mirrored topic has none.
 """
@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from raftmq.common.ids import Offset, WallMs
 from raftmq.core.partition.queues.command_handlers import skip_records
-from raftmq.core.partition.queues.commands import DONE, Align, CopiedDeadLetter, Done, Reopened
+from raftmq.core.partition.queues.commands import DONE, AlignWithMirrorSource, CopiedDeadLetter, Done, ReopenedRecord
 from raftmq.core.partition.queues.dead_letters import ParkedRecord
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.offset_set import offsets_in_page
 
 
-def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, now: Now) -> Done:
+def align(group: QueueGroup, op: AlignWithMirrorSource, log_start: Offset, committed: Offset, now: Now) -> Done:
     if op.skip_from <= group.frontier < op.skip_to <= committed:
         skip_records(group, op.skip_to, (), QueueCounter.ACKED, now)
     _finish(group, op.page, op.finished, now)
@@ -37,21 +37,21 @@ def align(group: QueueGroup, op: Align, log_start: Offset, committed: Offset, no
         elif letter.offset not in unplaced and not group.take_idle(letter.offset, now):
             continue
         unplaced.discard(letter.offset)
-        _park(group, letter, now)
+        _add_dead_letter(group, letter, now)
     redriven = set(offsets_in_page(op.page, op.redriven))
     for offset in sorted(unplaced):
-        _admit(group, offset, now, is_redriven=offset in redriven)
+        _queue_for_delivery(group, offset, now, is_redriven=offset in redriven)
     return DONE
 
 
 def _finish(group: QueueGroup, page: int, bits: int, now: Now) -> None:
     for offset in offsets_in_page(page, bits & group.parked.offsets.page(page)):
-        group.close_parked(offset, QueueCounter.ACKED)
+        group.remove_dead_letter(offset, QueueCounter.ACKED)
     if idle := bits & (group.dispatch.ready.page(page) | group.waiting.page(page) | group.delayed.page(page)):
-        group.close_all_idle(list(offsets_in_page(page, idle)), QueueCounter.ACKED, now)
+        group.discard_all_idle(list(offsets_in_page(page, idle)), QueueCounter.ACKED, now)
 
 
-def _reopen(group: QueueGroup, record: Reopened) -> None:
+def _reopen(group: QueueGroup, record: ReopenedRecord) -> None:
     """Open a closed record with the attributes of a new one. The caller must then park or admit it."""
     records = group.records
     group.open.add(record.offset)
@@ -69,7 +69,7 @@ def _reopen(group: QueueGroup, record: Reopened) -> None:
         records.set(column, record.offset, value)
 
 
-def _park(group: QueueGroup, letter: CopiedDeadLetter, now: Now) -> None:
+def _add_dead_letter(group: QueueGroup, letter: CopiedDeadLetter, now: Now) -> None:
     records = group.records
     offset = letter.offset
     group.parked.add(
@@ -81,7 +81,7 @@ def _park(group: QueueGroup, letter: CopiedDeadLetter, now: Now) -> None:
     records.set(records.redrives, offset, letter.redrives)
 
 
-def _admit(group: QueueGroup, offset: int, now: Now, *, is_redriven: bool) -> None:
+def _queue_for_delivery(group: QueueGroup, offset: int, now: Now, *, is_redriven: bool) -> None:
     """Queue a record for delivery, as a redrive would, or else as a seek would."""
     records = group.records
     records.set(records.failures, offset, 0)

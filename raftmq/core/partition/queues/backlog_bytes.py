@@ -29,10 +29,10 @@ class SizeTotals:
         """Return the total size of a set of unfinished records. `pages` gives their offsets as a chunked bitmap, in
         (chunk number, bits) pairs.
         """
-        self._pages = {page: (bits, self._parts(page, bits)) for page, bits in pages if bits}
+        self._pages = {page: (bits, self._partial_sums_of_page(page, bits)) for page, bits in pages if bits}
         return sum(sum(parts) for _, parts in self._pages.values())
 
-    def _parts(self, page: int, bits: int) -> list[int]:
+    def _partial_sums_of_page(self, page: int, bits: int) -> list[int]:
         before, parts = self._pages.get(page) or (0, [0] * _PARTS)
         changed = before ^ bits
         for part in range(_PARTS) if changed else ():

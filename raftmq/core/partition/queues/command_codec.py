@@ -18,9 +18,11 @@ from raftmq.core.partition.queues.commands import (
     PROCESSED_KEY_BYTES_MAX,
     REASON_BYTES_MAX,
     SECRET_BYTES,
-    Align,
-    Cancel,
+    AckInTransaction,
+    AlignWithMirrorSource,
+    CancelScheduled,
     Cause,
+    ChangeLeaseDeadline,
     Configure,
     CopiedDeadLetter,
     DeliveryOptions,
@@ -28,16 +30,14 @@ from raftmq.core.partition.queues.commands import (
     Enqueue,
     Extend,
     Grant,
-    Hold,
+    HoldRecordCopy,
+    MarkDeadLettersRouted,
     QueueCommand,
     QueueOp,
     Redrive,
     Remove,
-    Reopened,
-    Reserve,
+    ReopenedRecord,
     Resume,
-    Retime,
-    Routed,
     Seek,
     Settle,
     SettleKind,
@@ -61,7 +61,7 @@ def command_from_proto(message: queues_pb2.QueueCommand) -> QueueCommand:
     return QueueCommand(tuple(map(_op_from_proto, message.ops[:])))
 
 
-def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
+def append_settlements(header: bytes, settles: Sequence[Settle]) -> bytes:
     """Append queue acknowledgements or rejections (`settles`) to a serialised batch header, so that they are applied
     atomically with the batch.
 
@@ -71,7 +71,7 @@ def add_settles(header: bytes, settles: Sequence[Settle]) -> bytes:
     return header + queues_pb2.BatchVerdicts(command=command).SerializeToString()
 
 
-def read_settles(stored: bytes) -> tuple[Settle, ...]:
+def read_settlements(stored: bytes) -> tuple[Settle, ...]:
     """Decode the queue acknowledgements and rejections that follow a batch header. Raises ValueError if they are
     invalid.
     """
@@ -102,14 +102,14 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
             return make(group=group, configure=queues_pb2.QueueConfigure(settings=settings.to_proto(), start=start))
         case Remove(group):
             return make(group=group, remove=queues_pb2.QueueRemove())
-        case Reserve(group, lease, secret, offsets, producer_id, epoch):
+        case AckInTransaction(group, lease, secret, offsets, producer_id, epoch):
             reserve = queues_pb2.QueueReserve(
                 lease=lease, secret=secret, offsets=offsets, producer_id=producer_id, producer_epoch=epoch
             )
             return make(group=group, reserve=reserve)
         case Extend(group, lease, secret, lease_ms):
             return make(group=group, extend=queues_pb2.QueueExtend(lease=lease, secret=secret, lease_ms=lease_ms))
-        case Retime(group, lease, secret, offsets, lease_ms):
+        case ChangeLeaseDeadline(group, lease, secret, offsets, lease_ms):
             retime = queues_pb2.QueueRetime(lease=lease, secret=secret, offsets=offsets, lease_ms=lease_ms)
             return make(group=group, retime=retime)
         case Seek(group, offset, forgets_ids):
@@ -118,23 +118,23 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
             return make(group=group, resume=queues_pb2.QueueResume())
         case Redrive(group, offsets):
             return make(group=group, redrive=queues_pb2.QueueRedrive(offsets=offsets))
-        case Routed(group, offsets, remove, ticks):
+        case MarkDeadLettersRouted(group, offsets, remove, ticks):
             routed = queues_pb2.QueueRouted(offsets=offsets, remove=remove, parked_ticks=ticks)
             return make(group=group, routed=routed)
-        case Cancel(group, offset):
+        case CancelScheduled(group, offset):
             return make(group=group, cancel=queues_pb2.QueueCancel(offset=offset))
         case Drop(group, below, offsets):
             return make(group=group, drop=queues_pb2.QueueDrop(below=below, offsets=offsets))
         case Sweep(group, cause, below, keep, size, due_by_ms):
             sweep = queues_pb2.QueueSweep(cause=cause, below=below, keep=keep, keep_bytes=size, due_by_ms=due_by_ms)
             return make(group=group, sweep=sweep)
-        case Hold(offset, record):
+        case HoldRecordCopy(offset, record):
             return make(hold=queues_pb2.QueueHold(offset=offset, record=record))
-        case Align():
+        case AlignWithMirrorSource():
             return make(group=op.group, align=_align_to_proto(op))
 
 
-def _align_to_proto(op: Align) -> queues_pb2.QueueAlign:
+def _align_to_proto(op: AlignWithMirrorSource) -> queues_pb2.QueueAlign:
     return queues_pb2.QueueAlign(
         page=op.page,
         finished=to_bytes(op.finished),
@@ -196,7 +196,7 @@ def _require(holds: bool, what: str) -> None:
         raise ValueError(what)
 
 
-def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
+def _decode_enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
     first = Offset(message.first)
     following = Offset(message.next)
     if following <= first:
@@ -235,7 +235,7 @@ def _enqueue(group: QueueId, message: queues_pb2.QueueIntroduce) -> QueueOp:
     return Enqueue(group, first, following, keys, lanes, tuple(options), hidden, sizes)
 
 
-def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
+def _decode_grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
     most = message.max
     secret = message.secret
     if not 1 <= most <= GRANT_MAX:
@@ -245,7 +245,7 @@ def _grant(group: QueueId, message: queues_pb2.QueueGrant) -> QueueOp:
     return Grant(group, message.worker, most, secret, message.lease_ms, message.run_max)
 
 
-def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
+def _decode_settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
     keys = tuple(message.processed_keys[:])
     offsets = tuple(message.offsets[:])
     reason = message.reason
@@ -267,9 +267,9 @@ def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
     return Settle(group, lease, message.secret, kind, offsets, delay, reason, error, keys, undelivered)
 
 
-def _reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
+def _decode_reserve(group: QueueId, message: queues_pb2.QueueReserve) -> QueueOp:
     _require(message.producer_id > 0, "a transactional acknowledgement without a producer id")
-    return Reserve(
+    return AckInTransaction(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), ProducerId(message.producer_id),
         message.producer_epoch,
     )  # fmt: skip
@@ -282,7 +282,7 @@ def _decode_routed(group: QueueId, message: queues_pb2.QueueRouted) -> QueueOp:
         len(ticks) in (0, len(offsets)),
         f"a dead-letter operation with {len(ticks)} parking times for {len(offsets)} records",
     )
-    return Routed(group, offsets, message.remove, ticks)
+    return MarkDeadLettersRouted(group, offsets, message.remove, ticks)
 
 
 def check_dead_letters(letters: Sequence[CopiedDeadLetter], page: int, allowed: int) -> None:
@@ -305,7 +305,7 @@ def _decode_align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
     bitmaps = (message.finished, message.unparked, message.redriven)
     _require(max(map(len, bitmaps)) <= WIDTH // 8, "a bitmap that is longer than a page")
     finished, unparked, redriven = (int.from_bytes(bits, "little") for bits in bitmaps)
-    reopened = tuple([from_message(Reopened, reopening) for reopening in message.reopened])
+    reopened = tuple([from_message(ReopenedRecord, reopening) for reopening in message.reopened])
     letters = tuple([from_message(CopiedDeadLetter, letter) for letter in message.dead_letters])
     _check_offsets([reopening.offset for reopening in reopened], message.page, ~finished)
     _require(
@@ -313,7 +313,7 @@ def _decode_align(group: QueueId, message: queues_pb2.QueueAlign) -> QueueOp:
         "a record whose priority is above the maximum",
     )
     check_dead_letters(letters, message.page, ~finished)
-    return Align(
+    return AlignWithMirrorSource(
         group, message.page, finished, unparked, redriven, reopened, letters, message.skip_from, message.skip_to
     )
 
@@ -323,12 +323,12 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
         group, QueueSettings.from_proto(message.settings), Offset(message.start)
     ),
     "remove": lambda group, _: Remove(group),
-    "introduce": _enqueue,
-    "grant": _grant,
-    "settle": _settle,
-    "reserve": _reserve,
+    "introduce": _decode_enqueue,
+    "grant": _decode_grant,
+    "settle": _decode_settle,
+    "reserve": _decode_reserve,
     "extend": lambda group, message: Extend(group, LeaseId(message.lease), message.secret, message.lease_ms),
-    "retime": lambda group, message: Retime(
+    "retime": lambda group, message: ChangeLeaseDeadline(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), message.lease_ms
     ),
     "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids),
@@ -336,10 +336,10 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
     "routed": _decode_routed,
     "align": _decode_align,
-    "cancel": lambda group, message: Cancel(group, Offset(message.offset)),
+    "cancel": lambda group, message: CancelScheduled(group, Offset(message.offset)),
     "drop": lambda group, message: Drop(group, Offset(message.below), tuple(message.offsets)),
     "sweep": lambda group, message: Sweep(
         group, Cause(message.cause), Offset(message.below), message.keep, message.keep_bytes, message.due_by_ms
     ),
-    "hold": lambda _, message: Hold(Offset(message.offset), message.record),
+    "hold": lambda _, message: HoldRecordCopy(Offset(message.offset), message.record),
 }

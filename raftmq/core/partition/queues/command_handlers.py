@@ -14,7 +14,7 @@ from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.commands import DONE, Cause, Done, Rejected, RejectReason, SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import RESERVED, Lease
-from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, RetriesExhaustedAction
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """The reason for parking a record whose last lease expired."""
@@ -59,7 +59,7 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
     group.frontier = op.next
     group.open.add_range(op.first, op.next)
     if op.hidden:
-        group.close_many(op.hidden, QueueCounter.HIDDEN)
+        group.finish_records(op.hidden, QueueCounter.HIDDEN)
     records = group.records
     for column, values in ((records.keys, op.keys), (records.lanes, op.lanes), (records.sizes, op.sizes)):
         for position, value in enumerate(values):
@@ -71,7 +71,7 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
         records.set(records.expires, options.offset, options.expires_at_ms)
         if options.expires_at_ms > now.wall_ms:
             group.expiries.add(options.expires_at_ms, options.offset)
-    if op.options or group.settings.is_fair or (group.is_ordered and op.keys):
+    if op.options or group.settings.is_fair or (group.is_key_ordered and op.keys):
         hidden = set(op.hidden)
         for offset in range(op.first, op.next):
             if offset not in hidden:
@@ -85,15 +85,15 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
 def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     """Lease ready records to a consumer, as many as the delivery rate limit and the circuit breaker allow."""
     settings = group.settings
-    run_max = op.run_max if group.is_ordered and op.run_max else 1
-    count = min(op.max, group.grantable(now.log_tick, run_max))
+    run_max = op.run_max if group.is_key_ordered and op.run_max else 1
+    count = min(op.max, group.grantable_count(now.log_tick, run_max))
     if count == 0:
         return _EMPTY
-    offsets = _take(group, count) if run_max == 1 else _take_key_runs(group, count, run_max, now)
+    offsets = _take_ready_records(group, count) if run_max == 1 else _take_key_runs(group, count, run_max, now)
     if group.expiries.late is not None:
         offsets = _drop_expired(group, offsets, now)
     if settings.dead_letter_on_receive and settings.deliveries_max and group.records.deliveries.pages:
-        offsets = _within_limit(group, offsets, now)
+        offsets = _enforce_delivery_limit(group, offsets, now)
     if not offsets:
         return _EMPTY
     count = len(offsets)
@@ -106,14 +106,14 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     lease.granted_ms = now.wall_ms if settings.rules >= TIMED_RULES else 0
     group.leases.add(lease_id, lease)
     group.counters[QueueCounter.DELIVERED] += count
-    granted = describe_grant(group, lease_id, lease, offsets.tolist())
-    if group.is_ordered:
+    granted = build_grant_result(group, lease_id, lease, offsets.tolist())
+    if group.is_key_ordered:
         for offset in offsets:
             group.lease(offset)
     return granted
 
 
-def describe_grant(group: QueueGroup, lease_id: LeaseId, lease: Lease, offsets: list[int]) -> commands.Granted:
+def build_grant_result(group: QueueGroup, lease_id: LeaseId, lease: Lease, offsets: list[int]) -> commands.Granted:
     """Return what a worker learns about the `offsets` that are in flight under a lease."""
     again: dict[int, tuple[int, int]] = {}
     if group.records.deliveries.pages:
@@ -132,8 +132,10 @@ def _take_key_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> arr
     taken = array("Q")
     records = group.records
     while len(taken) < count and group.ready:
-        taken += _take(group, 1, len(taken))
-        for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
+        taken += _take_ready_records(group, 1, len(taken))
+        for offset in islice(
+            group.keys.offsets_behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))
+        ):
             if not group.has_come(offset, now) or 0 < records.expires[offset] <= now.wall_ms:
                 break
             if not group.waiting.discard(offset):
@@ -142,7 +144,7 @@ def _take_key_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> arr
     return taken
 
 
-def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
+def _take_ready_records(group: QueueGroup, count: int, before: int = 0) -> array[int]:
     """Take the next `count` ready records.
 
     Priority turns follow from the number of deliveries so far, plus the `before` records already in the same grant.
@@ -175,12 +177,12 @@ def _drop_expired(group: QueueGroup, offsets: array[int], now: Now) -> array[int
     return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
 
 
-def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
+def _enforce_delivery_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
     """Return the `offsets` that are still within the delivery limit, and dead-letter or drop the other records."""
     allowed = array("Q")
     for offset in offsets:
         if group.is_exhausted(offset):
-            _end(group, offset, TOO_MANY_DELIVERIES, "", now)
+            _dead_letter_or_drop(group, offset, TOO_MANY_DELIVERIES, "", now)
         else:
             allowed.append(offset)
     return allowed
@@ -188,17 +190,17 @@ def _within_limit(group: QueueGroup, offsets: array[int], now: Now) -> array[int
 
 def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
     lease = group.leases.find_live(op.lease, op.secret, now.log_tick)
-    if lease is not None and op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
+    if lease is not None and op.kind is SettleKind.ACK and not op.processed_keys and not group.is_key_ordered:
         offsets = array("Q", sorted(op.offsets))
         if mask := lease.outstanding_mask(offsets):
             group.leases.settle(op.lease, lease, mask, SettleKind.ACK)
-            group.close_many(offsets, QueueCounter.ACKED)
+            group.finish_records(offsets, QueueCounter.ACKED)
             group.breaker.note_success()
             return commands.Settled((Status.OK,) * len(offsets))
     statuses: list[Status] = []
     for offset, key in zip(op.offsets, op.processed_keys or (b"",) * len(op.offsets), strict=True):
         if offset in group.leases.moved.get(op.lease, ()):
-            own_id, holding_lease = group.leases.find_holder(op.lease, op.secret, offset, now.log_tick)
+            own_id, holding_lease = group.leases.find_lease_of_record(op.lease, op.secret, offset, now.log_tick)
             status = holding_lease and _settle_one(group, holding_lease, replace(op, lease=own_id), offset, key, now)
         else:
             status = lease and _settle_one(group, lease, op, offset, key, now)
@@ -218,18 +220,18 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
         return Status.LEASE_EXPIRED
     if offset not in group.open:
         return Status.DUPLICATE
-    if not group.records.deliveries[offset] or _would_overtake(group, offset):
+    if not group.records.deliveries[offset] or _would_break_key_order(group, offset):
         return Status.LEASE_EXPIRED
     if offset in group.parked.offsets:
-        group.close_parked(offset, QueueCounter.ACKED)
-    elif not group.close_idle(offset, QueueCounter.ACKED, now):
+        group.remove_dead_letter(offset, QueueCounter.ACKED)
+    elif not group.discard_idle(offset, QueueCounter.ACKED, now):
         return Status.LEASE_EXPIRED
     return _on_acknowledged(group, offset, key, now)
 
 
-def _would_overtake(group: QueueGroup, offset: int) -> bool:
+def _would_break_key_order(group: QueueGroup, offset: int) -> bool:
     """Return whether an earlier record of the same key is unfinished, so that a late ack would break key order."""
-    key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
+    key = group.records.keys[offset] if group.is_key_ordered and group.settings.rules >= TIMED_RULES else 0
     head = group.keys.head(key) if key else None
     return head is not None and head < offset
 
@@ -251,7 +253,7 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
     if not lease.outstanding >> position & 1:
         return Status.DUPLICATE if lease.is_settled(position, op.kind) else Status.LEASE_EXPIRED
     group.leases.settle(op.lease, lease, 1 << position, op.kind)
-    group.unlease(offset)
+    group.unmark_key_in_flight(offset)
     match op.kind:
         case SettleKind.ACK:
             group.close(offset, QueueCounter.ACKED, now)
@@ -259,37 +261,45 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
         case SettleKind.RELEASE:
             group.counters[QueueCounter.RELEASED] += 1
             if not op.undelivered:
-                group.count_delivery(offset, lease)
+                group.count_unacked_delivery(offset, lease)
                 return _requeue_or_dead_letter(group, offset, "", now)
             group.requeue(offset, now)
         case SettleKind.RETRY:
             group.counters[QueueCounter.RETRIED] += 1
-            group.count_delivery(offset, lease)
+            group.count_unacked_delivery(offset, lease)
             salt = op.lease << 32 ^ offset
-            return _fail(group, offset, op.reason or TOO_MANY_FAILURES, op.error, op.delay_ms, salt, now)
+            return _handle_failed_delivery(
+                group, offset, op.reason or TOO_MANY_FAILURES, op.error, op.delay_ms, salt, now
+            )
         case SettleKind.PARK:
-            group.count_delivery(offset, lease)
-            if group.settings.is_share and group.settings.at_end is AtEnd.DROP and op.reason == REJECTED:
+            group.count_unacked_delivery(offset, lease)
+            if (
+                group.settings.is_share
+                and group.settings.at_end is RetriesExhaustedAction.DROP
+                and op.reason == REJECTED
+            ):
                 group.close(offset, QueueCounter.DROPPED, now)
             else:
                 group.park(offset, op.reason, op.error, now)
     return Status.OK
 
 
-def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
+def reserve(group: QueueGroup, op: commands.AckInTransaction, now: Now) -> commands.Settled:
     """Acknowledge records in a producer's transaction, by moving them to a lease that lasts until it commits
     or aborts.
     """
     if op.lease not in group.leases.moved:
-        return _reserve(group, op, group.leases.find_live(op.lease, op.secret, now.log_tick))
+        return _move_to_transaction_lease(group, op, group.leases.find_live(op.lease, op.secret, now.log_tick))
     statuses: list[Status] = []
     for offset in op.offsets:
-        lease_id, lease = group.leases.find_holder(op.lease, op.secret, offset, now.log_tick)
-        statuses += _reserve(group, replace(op, lease=lease_id, offsets=(offset,)), lease).statuses
+        lease_id, lease = group.leases.find_lease_of_record(op.lease, op.secret, offset, now.log_tick)
+        statuses += _move_to_transaction_lease(group, replace(op, lease=lease_id, offsets=(offset,)), lease).statuses
     return commands.Settled(tuple(statuses))
 
 
-def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> commands.Settled:
+def _move_to_transaction_lease(
+    group: QueueGroup, op: commands.AckInTransaction, lease: Lease | None
+) -> commands.Settled:
     if lease is None:
         return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
     statuses: list[Status] = []
@@ -304,7 +314,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
         elif position is not None and (taken >> position & 1 or lease.is_settled(position, RESERVED)):
             # If the record was reserved in a transaction that aborted, another worker may have leased it since.
             reserved_offsets = reserved_offsets or {
-                at for other in group.leases.reserved_by(op.producer_id) for at in other.offsets
+                at for other in group.leases.leases_in_transaction(op.producer_id) for at in other.offsets
             }
             status = Status.DUPLICATE if taken >> position & 1 or offset in reserved_offsets else status
         statuses.append(status)
@@ -322,25 +332,27 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
 
     A released record is requeued, unless it has reached the delivery limit. Returns whether there were any records.
     """
-    leases = group.leases.end_reserved(producer_id)
+    leases = group.leases.pop_transaction_leases(producer_id)
     for lease in leases:
-        if commit and not group.is_ordered:
-            group.close_many(lease.offsets, QueueCounter.ACKED)
+        if commit and not group.is_key_ordered:
+            group.finish_records(lease.offsets, QueueCounter.ACKED)
             continue
         for offset in lease.offsets:
-            group.unlease(offset)
+            group.unmark_key_in_flight(offset)
             if commit:
                 group.close(offset, QueueCounter.ACKED, now)
             else:
                 group.counters[QueueCounter.RELEASED] += 1
-                group.count_delivery(offset, lease)
+                group.count_unacked_delivery(offset, lease)
                 _requeue_or_dead_letter(group, offset, "", now)
     if commit and leases:
         group.breaker.note_success()
     return bool(leases)
 
 
-def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
+def _handle_failed_delivery(
+    group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now
+) -> Status:
     """Handle a failed delivery: retry the record after a delay, or dead-letter or drop it."""
     settings = group.settings
     records = group.records
@@ -349,7 +361,7 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
     if group.breaker.note_failure(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
         group.counters[QueueCounter.BREAKER_OPENED] += 1
     if settings.attempts_max and failures >= settings.attempts_max:
-        return _end(group, offset, reason, error, now)
+        return _dead_letter_or_drop(group, offset, reason, error, now)
     delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
     records.set(records.first_due, offset, group.scheduled_ms(offset))
     records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
@@ -361,13 +373,13 @@ def _requeue_or_dead_letter(group: QueueGroup, offset: int, error: str, now: Now
     must already have counted that delivery.
     """
     if group.is_exhausted(offset) and not group.settings.dead_letter_on_receive:
-        return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
+        return _dead_letter_or_drop(group, offset, TOO_MANY_DELIVERIES, error, now)
     group.requeue(offset, now)
     return Status.OK
 
 
-def _end(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> Status:
-    if group.settings.at_end is AtEnd.DROP:
+def _dead_letter_or_drop(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> Status:
+    if group.settings.at_end is RetriesExhaustedAction.DROP:
         group.close(offset, QueueCounter.DROPPED, now)
         return Status.DROPPED
     group.park(offset, reason, error, now)
@@ -381,30 +393,32 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
     """
     count = 0
     for lease in group.leases.expire(now.log_tick, most):
-        offsets = lease.open_offsets()
+        offsets = lease.in_flight_offsets()
         count += len(offsets)
         group.counters[QueueCounter.LEASE_EXPIRED] += len(offsets)
-        if len(offsets) > 1 and _requeue_together(group, lease, offsets):
+        if len(offsets) > 1 and _try_requeue_in_bulk(group, lease, offsets):
             continue
         for offset in offsets:
-            group.unlease(offset)
-            group.count_delivery(offset, lease)
+            group.unmark_key_in_flight(offset)
+            group.count_unacked_delivery(offset, lease)
             if group.settings.expiry_is_failure:
-                _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
+                _handle_failed_delivery(
+                    group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now
+                )
             else:
                 _requeue_or_dead_letter(group, offset, "", now)
     return count
 
 
-def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bool:
+def _try_requeue_in_bulk(group: QueueGroup, lease: Lease, offsets: list[int]) -> bool:
     """Requeue the records of an expired lease in bulk, if all of them simply become ready, and return whether they do.
 
-    The result must be the same as that of ``count_delivery`` and ``_fail`` for each record. A test compares the two
-    ways, so add to it any new setting that affects an expiry.
+    The result must be the same as that of ``count_delivery`` and ``_handle_failed_delivery`` for each record. A test
+    compares the two ways, so add to it any new setting that affects an expiry.
     """
     settings = group.settings
     records = group.records
-    if settings.breaker_failures or not group.are_plain(offsets):
+    if settings.breaker_failures or not group.have_default_attributes(offsets):
         return False
     deliveries = [count + 1 for count in records.deliveries.get_all(offsets)]
     failures = [count + 1 for count in records.failures.get_all(offsets)]
@@ -420,17 +434,19 @@ def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bo
     return True
 
 
-def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Rejected:
+def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.LeaseExtended | Rejected:
     lease = group.leases.find_live(op.lease, op.secret, now.log_tick)
     if lease is None or not lease.outstanding:
         return Rejected(RejectReason.LEASE_EXPIRED)
     deadline = max(lease.deadline, now.log_tick + op.lease_ms)
     if deadline > lease.deadline:
         group.leases.extend(op.lease, lease, deadline)
-    return commands.Extended(deadline)
+    return commands.LeaseExtended(deadline)
 
 
-def change_lease_deadline(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
+def change_lease_deadline(
+    group: QueueGroup, op: commands.ChangeLeaseDeadline, now: Now
+) -> commands.LeaseDeadlineChanged:
     """Change the lease deadline of individual records, splitting each off into a lease of its own. If the deadline has
     already passed, that lease expires with the next log entry.
     """
@@ -438,7 +454,7 @@ def change_lease_deadline(group: QueueGroup, op: commands.Retime, now: Now) -> c
     deadline = now.log_tick + op.lease_ms
     statuses = dict[int, Status]()
     for offset in dict.fromkeys(op.offsets):
-        lease_id, lease = leases.find_holder(op.lease, op.secret, offset, now.log_tick)
+        lease_id, lease = leases.find_lease_of_record(op.lease, op.secret, offset, now.log_tick)
         mask = 0 if lease is None else lease.outstanding_mask(array("Q", [offset]))
         statuses[offset] = Status.OK if mask else Status.LEASE_EXPIRED
         if lease is None or not mask:
@@ -451,7 +467,7 @@ def change_lease_deadline(group: QueueGroup, op: commands.Retime, now: Now) -> c
         leases.settle(lease_id, lease, mask, None)
         leases.add(group.next_lease, split_lease)
         group.next_lease = LeaseId(group.next_lease + 1)
-    return commands.Retimed(tuple([statuses[offset] for offset in op.offsets]), deadline)
+    return commands.LeaseDeadlineChanged(tuple([statuses[offset] for offset in op.offsets]), deadline)
 
 
 def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redriven:
@@ -478,37 +494,41 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
     return commands.Redriven(tuple(driven), tuple(not_parked), tuple(looping))
 
 
-def mark_routed(group: QueueGroup, op: commands.Routed) -> Done:
+def mark_dead_letters_routed(group: QueueGroup, op: commands.MarkDeadLettersRouted) -> Done:
     for offset, tick in zip_longest(op.offsets, op.parked_ticks):
         parked_at = group.parked.tick(offset)
         if parked_at is None or tick not in (None, parked_at):
             continue
         if op.remove:
-            group.close_parked(offset, QueueCounter.ROUTED)
+            group.remove_dead_letter(offset, QueueCounter.ROUTED)
         elif group.parked.mark_routed(offset):
             group.counters[QueueCounter.ROUTED] += 1
     return DONE
 
 
-def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
+def cancel(group: QueueGroup, op: commands.CancelScheduled, now: Now) -> Done | Rejected:
     """Cancel a scheduled record that is not due yet. A record that is waiting for a retry cannot be cancelled."""
     if op.offset >= group.frontier:
         return Rejected(RejectReason.UNKNOWN_RECORD)
     due = group.records.due[op.offset]
     is_scheduled = not due & 1 and due >> 1 > now.wall_ms
-    if not is_scheduled or not group.close_idle(op.offset, QueueCounter.CANCELLED, now):
+    if not is_scheduled or not group.discard_idle(op.offset, QueueCounter.CANCELLED, now):
         return Rejected(RejectReason.NOT_WAITING)
     return DONE
 
 
-def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
+def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.OverflowDropped:
     """Discard or dead-letter the records that exceed the queue group's backlog limit.
 
     Only idle records that are not scheduled are affected.
     """
-    idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
-    idle.update(idle_below(group, op.below, now))
-    return commands.Overflowed(skip_records(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
+    idle = {
+        offset
+        for offset in op.offsets
+        if group.is_awaiting_delivery(offset) and not group.has_delivery_delay(offset, now)
+    }
+    idle.update(idle_offsets_below(group, op.below, now))
+    return commands.OverflowDropped(skip_records(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
 
 
 def sweep_limit(group: QueueGroup, cause: Cause) -> int:
@@ -526,7 +546,7 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
     if op.cause is Cause.OVERFLOWED:
         idle = excess_offsets(group, below, op.keep, op.keep_bytes, most + 1)
         return commands.Swept(skip_records(group, 0, idle[:most], how, now), len(idle) <= most)
-    if sweeps_only_known(group, op.cause):
+    if sweeps_only_enqueued(group, op.cause):
         below = Offset(min(below, group.frontier))
     idle = list(islice(group.idle_offsets(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
     is_done = len(idle) <= most
@@ -539,12 +559,12 @@ def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) ->
             count = skip_records(
                 group, reached, [offset for offset in idle if not group.defer_expiry(offset)], how, now
             )
-            count += group.aging.fire_due(op.due_by_ms, most - count, lambda at: group.close_idle(at, how, now))
+            count += group.aging.fire_due(op.due_by_ms, most - count, lambda at: group.discard_idle(at, how, now))
             return commands.Swept(count, is_done and group.aging.late is None)
     return commands.Swept(skip_records(group, reached, idle, how, now), is_done)
 
 
-def sweeps_only_known(group: QueueGroup, cause: Cause) -> bool:
+def sweeps_only_enqueued(group: QueueGroup, cause: Cause) -> bool:
     """Return whether a bulk removal for this `cause` (expiry, overflow or purge) is limited to the records that the
     queue group has already read from the log. Otherwise it may also skip offsets that the group has not read yet.
 
@@ -573,20 +593,20 @@ def excess_offsets(group: QueueGroup, below: int, keep: int, keep_bytes: int, mo
     return excess_offsets
 
 
-def skip(group: QueueGroup, below: int, now: Now) -> int:
+def skip_trimmed_records(group: QueueGroup, below: int, now: Now) -> int:
     """Drop the queued records before `below` that retention is deleting from the log, and return how many there were.
     Records that are in flight, delayed, dead-lettered or copied outside the log stay.
     """
-    if skips_in_bulk(group):
-        return group.close_ready(below, QueueCounter.SKIPPED) + skip_records(
+    if can_skip_in_bulk(group):
+        return group.discard_ready_below(below, QueueCounter.SKIPPED) + skip_records(
             group, below, (), QueueCounter.SKIPPED, now
         )
     return skip_records(group, below, list(offsets_to_skip(group, below, now)), QueueCounter.SKIPPED, now)
 
 
-def skips_in_bulk(group: QueueGroup) -> bool:
+def can_skip_in_bulk(group: QueueGroup) -> bool:
     """Return whether `skip` needs no work for each record."""
-    return not group.is_ordered and not group.dispatch.has_lanes
+    return not group.is_key_ordered and not group.dispatch.has_lanes
 
 
 def offsets_to_skip(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
@@ -594,7 +614,7 @@ def offsets_to_skip(group: QueueGroup, below: int, now: Now) -> Iterator[int]:
     idle = merge(*(offsets.without(group.held.offsets) for offsets in (group.dispatch.ready, group.waiting)))
     candidates = takewhile(below.__gt__, idle)
     return (
-        (offset for offset in candidates if not group.has_its_time(offset, now))
+        (offset for offset in candidates if not group.has_delivery_delay(offset, now))
         if group.records.due.pages
         else candidates
     )
@@ -608,11 +628,11 @@ def skip_records(group: QueueGroup, below: int, idle: Sequence[int], how: QueueC
     group.frontier += unseen
     group.closed += unseen
     group.counters[how] += unseen
-    group.close_all_idle(idle, how, now)
+    group.discard_all_idle(idle, how, now)
     return unseen + len(idle)
 
 
-def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
+def idle_offsets_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
     """Return the offsets before `offset` that are ready for delivery or wait only for an earlier record of their key,
     in ascending order. Records with a pending delay are left out.
     """
@@ -623,5 +643,5 @@ def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
                 break
             idle += range(first, min(after, offset))
     if group.records.due.pages:
-        idle = [offset for offset in idle if not group.has_its_time(offset, now)]
+        idle = [offset for offset in idle if not group.has_delivery_delay(offset, now)]
     return sorted(idle)

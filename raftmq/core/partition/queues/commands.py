@@ -23,7 +23,7 @@ REASON_BYTES_MAX = 256
 ERROR_BYTES_MAX = 4096
 PROCESSED_KEY_BYTES_MAX = 256
 COPIED_DEAD_LETTERS_MAX = 1_024
-"""The maximum number of dead letters in one `Align`."""
+"""The maximum number of dead letters in one `AlignWithMirrorSource`."""
 
 
 class SettleKind(IntEnum):
@@ -145,7 +145,7 @@ class Settle:
 
 
 @frozen
-class Reserve:
+class AckInTransaction:
     """A command that acknowledges leased records as a part of a producer's transaction.
 
     They are acknowledged if it commits and released if it aborts. Until then they stay leased, regardless of the
@@ -174,7 +174,7 @@ class Extend:
 
 
 @frozen
-class Retime:
+class ChangeLeaseDeadline:
     """A command that changes the lease deadline of individual records to `lease_ms` from now, like the SQS action
     ChangeMessageVisibility. The new deadline may be earlier or later than the old one.
 
@@ -220,7 +220,7 @@ class Redrive:
 
 
 @frozen
-class Routed:
+class MarkDeadLettersRouted:
     """A command that marks dead letters as copied to the dead-letter topic. If `remove` is set, it also removes them
     from the queue group.
 
@@ -237,7 +237,7 @@ class Routed:
 
 
 @frozen
-class Cancel:
+class CancelScheduled:
     """Cancel the delivery of a scheduled record that is not due yet.
 
     The result is Done, Rejected(UNKNOWN_RECORD), or Rejected(NOT_WAITING) if the record is due, delivered or closed.
@@ -295,7 +295,7 @@ class Sweep:
 
 
 @frozen
-class Hold:
+class HoldRecordCopy:
     """A command that stores a copy of a record outside the log while a queue group still needs it, so that retention
     can delete that part of the log.
 
@@ -304,11 +304,11 @@ class Hold:
 
     offset: Offset
     record: bytes = field(repr=False)
-    """The record, as encoded by ``raftmq.node.queues.record_cache.pack_held``."""
+    """The record, as encoded by ``raftmq.node.queues.record_cache.encode_held_record``."""
 
 
 @frozen
-class Reopened:
+class ReopenedRecord:
     """A closed record that becomes open again, with the attributes that `Enqueue` would give it."""
 
     offset: int
@@ -335,7 +335,7 @@ class CopiedDeadLetter:
 
 
 @frozen
-class Align:
+class AlignWithMirrorSource:
     """A command that gives records of a mirrored topic the state that they have in the source cluster's queue group.
 
     The bitmaps and lists are about one page of an ``OffsetSet``. Records that are leased or not enqueued are left
@@ -350,7 +350,7 @@ class Align:
     """The bitmap of the dead letters that become deliverable."""
     redriven: int = 0
     """The bitmap that says which unparked and reopened records were redriven, and so do not expire."""
-    reopened: Sequence[Reopened] = ()
+    reopened: Sequence[ReopenedRecord] = ()
     dead_letters: Sequence[CopiedDeadLetter] = ()
     skip_from: int = 0
     skip_to: int = 0
@@ -363,18 +363,18 @@ QueueOp = (
     | Enqueue
     | Grant
     | Settle
-    | Reserve
+    | AckInTransaction
     | Extend
-    | Retime
+    | ChangeLeaseDeadline
     | Seek
     | Resume
     | Redrive
-    | Routed
-    | Cancel
+    | MarkDeadLettersRouted
+    | CancelScheduled
     | Drop
     | Sweep
-    | Hold
-    | Align
+    | HoldRecordCopy
+    | AlignWithMirrorSource
 )
 
 
@@ -386,13 +386,13 @@ def max_encoded_size(op: QueueOp) -> int:
             return 64 + 10 * len(op.offsets) + texts + sum(len(key) + 3 for key in op.processed_keys)
         case Enqueue():
             return 64 + 10 * (len(op.keys) + len(op.lanes) + len(op.hidden) + len(op.sizes)) + 48 * len(op.options)
-        case Hold():
+        case HoldRecordCopy():
             return 32 + len(op.record)
-        case Redrive() | Drop() | Reserve() | Retime():
+        case Redrive() | Drop() | AckInTransaction() | ChangeLeaseDeadline():
             return 64 + 10 * len(op.offsets)
-        case Routed():
+        case MarkDeadLettersRouted():
             return 32 + 10 * (len(op.offsets) + len(op.parked_ticks))
-        case Align():
+        case AlignWithMirrorSource():
             texts = sum(64 + 4 * (len(letter.reason) + len(letter.error)) for letter in op.dead_letters)
             return 2_048 + 64 * len(op.reopened) + texts
         case Grant():
@@ -482,13 +482,13 @@ class Settled:
 
 
 @frozen
-class Extended:
+class LeaseExtended:
     deadline: int
     """The log tick at which the lease ends."""
 
 
 @frozen
-class Retimed:
+class LeaseDeadlineChanged:
     statuses: Sequence[Status]
     """OK or LEASE_EXPIRED, in the order of the op's offsets."""
     deadline: int
@@ -496,7 +496,7 @@ class Retimed:
 
 
 @frozen
-class Sought:
+class SeekResult:
     offset: Offset
 
 
@@ -509,7 +509,7 @@ class Redriven:
 
 
 @frozen
-class Overflowed:
+class OverflowDropped:
     records: int
 
 
@@ -520,5 +520,16 @@ class Swept:
     """If this is False, repeating the op takes more records."""
 
 
-QueueAnswer = Done | Rejected | Granted | Settled | Extended | Retimed | Sought | Redriven | Overflowed | Swept
+QueueAnswer = (
+    Done
+    | Rejected
+    | Granted
+    | Settled
+    | LeaseExtended
+    | LeaseDeadlineChanged
+    | SeekResult
+    | Redriven
+    | OverflowDropped
+    | Swept
+)
 DONE = Done()

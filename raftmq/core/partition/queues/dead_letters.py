@@ -17,7 +17,7 @@ from raftmq.common.protobuf_conversion import from_message
 from raftmq.core.partition.queues.leases import to_bytes
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, offsets_in_page
-from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, page_bits
+from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, decode_page_bitmap
 from raftmq.internal.v1 import queues_pb2
 
 DECODED_MAX = 16
@@ -36,7 +36,7 @@ class ParkedRecord:
 
 
 @lru_cache(16)
-def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
+def _encode_dead_letter(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
     """Encode a dead letter's state for storage. The result is cached, because thousands of records that are
     dead-lettered together have the same encoding.
     """
@@ -72,7 +72,8 @@ class _DecodedPage:
 class DeadLetterStore:
     """The dead letters of a queue group.
 
-    Invariant: every page with a dead letter is in `_encoded`, in `_decoded`, or has the same content in both.
+    Invariant: every page with a dead letter is in `_encoded_pages`, in `_decoded_pages`, or has the same content in
+    both.
     """
 
     def __init__(self) -> None:
@@ -83,13 +84,13 @@ class DeadLetterStore:
         """The offsets that have changed since they were stored."""
         self.obsolete: set[int] = set()
         """The offsets whose own rows have to be deleted, because their page has replaced them."""
-        self._encoded: dict[int, bytes] = {}
-        self._decoded: dict[int, _DecodedPage] = {}
+        self._encoded_pages: dict[int, bytes] = {}
+        self._decoded_pages: dict[int, _DecodedPage] = {}
         self._encoded_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
-        return self._encoded_bytes + _PAGE_OVERHEAD_BYTES * len(self._encoded)
+        return self._encoded_bytes + _PAGE_OVERHEAD_BYTES * len(self._encoded_pages)
 
     def get(self, offset: int) -> ParkedRecord | None:
         if offset not in self.offsets:
@@ -108,7 +109,7 @@ class DeadLetterStore:
 
     def add(self, offset: int, record: ParkedRecord) -> None:
         """Add a record that is not a dead letter yet."""
-        page, at = self._change(offset)
+        page, at = self._locate_for_update(offset)
         page.causes.insert(at, (record.reason, record.error))
         page.ticks.insert(at, record.log_tick)
         page.walls.insert(at, record.wall_ms)
@@ -120,7 +121,7 @@ class DeadLetterStore:
         """Mark a dead letter as copied to the dead-letter topic, and return whether it was unmarked before."""
         if offset in self.routed:
             return False
-        self._change(offset)
+        self._locate_for_update(offset)
         self.routed.add(offset)
         return True
 
@@ -139,12 +140,12 @@ class DeadLetterStore:
         return offsets
 
     def remove(self, offset: int) -> None:
-        page, at = self._change(offset)
+        page, at = self._locate_for_update(offset)
         del page.causes[at], page.ticks[at], page.walls[at]
         self.offsets.discard(offset)
         self.routed.discard(offset)
         if not page.causes:
-            del self._decoded[offset >> SHIFT]
+            del self._decoded_pages[offset >> SHIFT]
 
     # -- rows ------------------------------------------------------------------------------------------------------
 
@@ -153,7 +154,7 @@ class DeadLetterStore:
         if offset not in self.offsets:
             return None
         page, at = self._locate(offset)
-        return _parked_row(*page.causes[at], page.ticks[at], page.walls[at], offset in self.routed)
+        return _encode_dead_letter(*page.causes[at], page.ticks[at], page.walls[at], offset in self.routed)
 
     def load(self, offset: int, value: bytes) -> None:
         """Add a dead letter from its own row. Raises DecodeError or ValueError if it is invalid."""
@@ -164,29 +165,29 @@ class DeadLetterStore:
 
     def pages(self) -> Iterator[int]:
         """Iterate in ascending order over the pages that have dead letters."""
-        return iter(sorted(self._encoded.keys() | self._decoded.keys()))
+        return iter(sorted(self._encoded_pages.keys() | self._decoded_pages.keys()))
 
     def encode_page(self, number: int) -> bytes | None:
         """Return the row of a page, or None if it has no dead letter."""
-        if number not in self._encoded and number in self._decoded:
+        if number not in self._encoded_pages and number in self._decoded_pages:
             parked, routed = (offsets.part(number << SHIFT, WIDTH) for offsets in (self.offsets, self.routed))
-            self._cache_encoded(number, self._decoded[number].encode(parked, routed))
-        return self._encoded.get(number)
+            self._cache_encoded(number, self._decoded_pages[number].encode(parked, routed))
+        return self._encoded_pages.get(number)
 
     def load_page(self, number: int, value: bytes) -> None:
         """Add a stored page. Raises DecodeError or ValueError if it is invalid."""
         row = queues_pb2.QueueParkedPageRow.FromString(value)
-        parked = page_bits(row.parked)
-        routed = page_bits(row.routed)
+        parked = decode_page_bitmap(row.parked)
+        routed = decode_page_bitmap(row.routed)
         lengths = {parked.bit_count(), len(row.causes), len(row.log_ticks), len(row.wall_ms)}
         has_texts = len(lengths) == 1 and parked and max(row.causes) < len(row.reasons) == len(row.errors)
         if not has_texts or routed & ~parked or self.offsets.part(number << SHIFT, WIDTH):
             raise ValueError(f"stored page {number} of a queue group's dead letters is inconsistent")
-        self.offsets.add_part(number << SHIFT, parked)
-        self.routed.add_part(number << SHIFT, routed)
+        self.offsets.add_bitmap(number << SHIFT, parked)
+        self.routed.add_bitmap(number << SHIFT, routed)
         self._cache_encoded(number, value)
 
-    def replace_rows(self, first: int, below: int, offsets: list[int]) -> None:
+    def convert_rows_to_pages(self, first: int, below: int, offsets: list[int]) -> None:
         """Store the dead letters in [first, below), which are `offsets`, in pages from now on."""
         self.changed.update(offsets)
         self.obsolete.update(offset for offset in self.changed if first <= offset < below)
@@ -194,22 +195,22 @@ class DeadLetterStore:
     # -- within ----------------------------------------------------------------------------------------------------
 
     def _cache_encoded(self, number: int, value: bytes) -> None:
-        self._encoded[number] = value
+        self._encoded_pages[number] = value
         self._encoded_bytes += len(value)
 
     def _locate(self, offset: int) -> tuple[_DecodedPage, int]:
         """Return the decoded page of `offset`, and the position that the offset has or would have in it."""
         number = offset >> SHIFT
-        page = self._decoded.get(number)
+        page = self._decoded_pages.get(number)
         if page is None:
-            if len(self._decoded) >= DECODED_MAX:
-                self.encode_page(oldest := next(iter(self._decoded)))
-                del self._decoded[oldest]
-            page = self._decoded[number] = _DecodedPage(self._encoded.get(number, b""))
+            if len(self._decoded_pages) >= DECODED_MAX:
+                self.encode_page(oldest := next(iter(self._decoded_pages)))
+                del self._decoded_pages[oldest]
+            page = self._decoded_pages[number] = _DecodedPage(self._encoded_pages.get(number, b""))
         return page, self.offsets.part(number << SHIFT, offset & WIDTH - 1).bit_count()
 
-    def _change(self, offset: int) -> tuple[_DecodedPage, int]:
+    def _locate_for_update(self, offset: int) -> tuple[_DecodedPage, int]:
         located = self._locate(offset)
-        self._encoded_bytes -= len(self._encoded.pop(offset >> SHIFT, b""))
+        self._encoded_bytes -= len(self._encoded_pages.pop(offset >> SHIFT, b""))
         self.changed.add(offset)
         return located

@@ -27,9 +27,9 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.backlog_bytes import SizeTotals
 from raftmq.core.partition.queues.dead_letters import DeadLetterStore, ParkedRecord
-from raftmq.core.partition.queues.delivery_index import Dispatch, KeyQueues, Moment, Schedule
+from raftmq.core.partition.queues.delivery_index import KeyQueues, ReadyQueue, Timer, TimerQueue
 from raftmq.core.partition.queues.held_records import HeldRecords
-from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
+from raftmq.core.partition.queues.leases import Breaker, DeliveryRateLimit, Lease, Leases, TokenBucket
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, offsets_in_page
 from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, ProcessedKeys, Records
@@ -94,8 +94,8 @@ TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
     RecordState.CLOSED: (),
 }
 """The state changes that one op, or the passing of time, can cause. A ready or delayed record waits again when an
-earlier one of its key is redriven. A seek discards all states and restarts the group. In a mirrored topic, `Align` may
-make any change.
+earlier one of its key is redriven. A seek discards all states and restarts the group. In a mirrored topic,
+`AlignWithMirrorSource` may make any change.
 """
 
 
@@ -138,38 +138,40 @@ class QueueGroup:
         self.processed = ProcessedKeys()
         self.held = held
         self._totals = SizeTotals(self.records.sizes)
-        self._clear(lane_cursor=0, owner=self)
+        self._clear_indexes(lane_cursor=0, owner=self)
 
-    def _clear(self, lane_cursor: int, owner: QueueGroup) -> None:
+    def _clear_indexes(self, lane_cursor: int, owner: QueueGroup) -> None:
         """Clear the in-memory indexes, which ``reindex`` rebuilds. `owner` is the group that will use them."""
-        self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
+        self.dispatch = ReadyQueue(self.settings.is_fair, lane_cursor)
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
         self.keys = KeyQueues()
         group: QueueGroup = proxy(owner)  # without a cycle, a removed group frees its memory at once
-        self.due_ticks = Schedule(
+        self.due_ticks = TimerQueue(
             lambda offset, at: offset in group.delayed and group.records.due[offset] == 2 * at + 1,
-            partial(QueueGroup._timers, group, 1),
+            partial(QueueGroup._delay_timers_of_page, group, 1),
         )
-        self.due_walls = Schedule(
+        self.due_walls = TimerQueue(
             lambda offset, at: offset in group.delayed and group.records.due[offset] == 2 * at,
-            partial(QueueGroup._timers, group, 0),
+            partial(QueueGroup._delay_timers_of_page, group, 0),
         )
-        self.expiries = Schedule(lambda offset, at: offset in group.open and group.records.expires[offset] == at)
-        self.aging = Schedule(lambda offset, at: group.is_idle(offset) and group.scheduled_ms(offset) == at)
+        self.expiries = TimerQueue(lambda offset, at: offset in group.open and group.records.expires[offset] == at)
+        self.aging = TimerQueue(
+            lambda offset, at: group.is_awaiting_delivery(offset) and group.scheduled_ms(offset) == at
+        )
         """The idle scheduled records before `expired_below`, by due time. Only sweeps advance it. A record is added
         whenever it becomes idle, so the valid timers follow from the stored state."""
 
     # -- what can be seen ------------------------------------------------------------------------------------------
 
     @property
-    def floor(self) -> int:
+    def ack_floor(self) -> int:
         """The offset below which every record is acknowledged or otherwise finished (the ack floor)."""
         lowest = self.open.lowest()
         return self.frontier if lowest is None else lowest
 
     @property
-    def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
+    def timer_queues(self) -> tuple[TimerQueue, TimerQueue, TimerQueue]:
         """The three timer queues: delayed deliveries by the log's monotonic clock, delayed deliveries by wall-clock
         time, and message expiry. Lease deadlines are tracked separately.
         """
@@ -185,18 +187,18 @@ class QueueGroup:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the group's records take."""
-        parts = (self.records, self.parked, self.processed, self.keys, self.dispatch, self.aging, *self.schedules)
+        parts = (self.records, self.parked, self.processed, self.keys, self.dispatch, self.aging, *self.timer_queues)
         indexed = len(self.waiting) + (self.ready if self.dispatch.has_lanes else 0) + self.leases.outstanding
         return sum(part.memory_bytes for part in parts) + 8 * indexed + _LEASE_BYTES * len(self.leases)
 
     @property
-    def is_ordered(self) -> bool:
+    def is_key_ordered(self) -> bool:
         return self.settings.ordering is Ordering.KEY
 
     @property
-    def rate(self) -> Rate:
+    def rate(self) -> DeliveryRateLimit:
         """The queue group's delivery rate limit. It is meaningful only if one is configured."""
-        return Rate(self.settings.drain_per_s, self.settings.drain_parts)
+        return DeliveryRateLimit(self.settings.drain_per_s, self.settings.drain_parts)
 
     @property
     def breaker_until(self) -> int:
@@ -207,7 +209,7 @@ class QueueGroup:
         """
         return self.breaker.until if self.settings.breaker_failures else 0
 
-    def offsets_in(self, state: RecordState, first: int = 0) -> Iterator[int]:
+    def offsets_in_state(self, state: RecordState, first: int = 0) -> Iterator[int]:
         """Iterate over the offsets of the unfinished records in `state`, in ascending order from `first`."""
         match state:
             case RecordState.READY:
@@ -219,21 +221,21 @@ class QueueGroup:
             case RecordState.PARKED:
                 return self.parked.offsets.offsets(first)
             case RecordState.LEASED:
-                leased = (offset for _, lease in self.leases for offset in lease.open_offsets())
+                leased = (offset for _, lease in self.leases for offset in lease.in_flight_offsets())
                 return iter(sorted(offset for offset in leased if offset >= first))
             case RecordState.CLOSED:
                 raise ValueError(
                     "acknowledged or dropped messages cannot be listed, because the queue keeps no state for them"
                 )
 
-    def is_idle(self, offset: int) -> bool:
+    def is_awaiting_delivery(self, offset: int) -> bool:
         """Return whether the record awaits delivery: it is ready, behind an earlier record of its key, or delayed."""
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
 
     def blocks_key(self, offset: int) -> bool:
         """Return whether an unfinished record has others of its ordering key behind it."""
-        key = self._key(offset)
-        return bool(key and self.waiting) and next(self.keys.behind_head(key), None) is not None
+        key = self._ordering_key_hash(offset)
+        return bool(key and self.waiting) and next(self.keys.offsets_behind_head(key), None) is not None
 
     def idle_offsets(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
         """Iterate in ascending order over the offsets in [first, below) that are ready for delivery or wait behind an
@@ -257,12 +259,12 @@ class QueueGroup:
         limit = self.settings.deliveries_max
         return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
 
-    def are_plain(self, offsets: Sequence[int]) -> bool:
+    def have_default_attributes(self, offsets: Sequence[int]) -> bool:
         """Return whether no key, lane, priority, delivery time or expiry can affect the ascending `offsets`.
 
         It looks at whole pages, so a neighbouring record with such an attribute makes it return False.
         """
-        if self.is_ordered or self.settings.is_fair or offsets[0] < self.expired_below:
+        if self.is_key_ordered or self.settings.is_fair or offsets[0] < self.expired_below:
             return False
         records = self.records
         pages = {offset >> SHIFT for offset in offsets}
@@ -308,7 +310,7 @@ class QueueGroup:
             return self.due_ticks.has_come(due >> 1, offset, now.log_tick)
         return self.due_walls.has_come(due >> 1, offset, now.wall_ms)
 
-    def has_its_time(self, offset: int, now: Now) -> bool:
+    def has_delivery_delay(self, offset: int, now: Now) -> bool:
         """Return whether the record's delivery is delayed, or will be once the earlier records with its key are
         finished.
         """
@@ -317,7 +319,7 @@ class QueueGroup:
         was_delayed = self.records.due[offset] > 0 and offset in self.waiting
         return was_delayed and not (self.settings.rules and self.has_come(offset, now))
 
-    def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
+    def key_blocked_delayed_offsets(self, below: int, now: Now) -> Iterator[int]:
         """Yield, in ascending order, the offsets before `below` whose records both wait behind an earlier record with
         the same key and have a delivery time in the future.
         """
@@ -328,9 +330,9 @@ class QueueGroup:
             if waiting := self.waiting.part(first, WIDTH):
                 page = self.records.due.stored_page(number)
                 timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
-                yield from (at for at in timed if self.has_its_time(at, now))
+                yield from (at for at in timed if self.has_delivery_delay(at, now))
 
-    def grantable(self, log_tick: int, run_max: int = 1) -> int:
+    def grantable_count(self, log_tick: int, run_max: int = 1) -> int:
         """Return how many records a consumer could lease at the time `log_tick`, given the ready records, the delivery
         rate limit and the circuit breaker. A lease may take up to `run_max` records of each key.
         """
@@ -342,7 +344,7 @@ class QueueGroup:
             count = self.breaker.allowed_count(log_tick, self.leases.outstanding, count)
         return count
 
-    def grantable_from(self, log_tick: int) -> int | None:
+    def next_grantable_tick(self, log_tick: int) -> int | None:
         """Return the earliest time from `log_tick` on, on the log's monotonic clock, at which the delivery rate limit
         and the circuit breaker allow a record that is ready now to be leased.
 
@@ -353,20 +355,20 @@ class QueueGroup:
             return None
         at = log_tick
         if settings.drain_per_s:
-            at = max(at, self.drain.next_tick(self.rate))
+            at = max(at, self.drain.next_available_tick(self.rate))
         if settings.breaker_failures and self.breaker.until:
             if self.leases.outstanding and log_tick >= self.breaker.until:
                 return None
             at = max(at, self.breaker.until)
         return at
 
-    def next_tick(self) -> int | None:
+    def next_timer_tick(self) -> int | None:
         """Return when the next lease expires or delayed record becomes due on the log's monotonic clock, or None if
         none does.
         """
         return earliest(self.leases.next_deadline(), self.due_ticks.next_time())
 
-    def next_wall(self) -> int | None:
+    def next_timer_wall_ms(self) -> int | None:
         """Return the wall-clock time at which the next scheduled record is due or the next record expires, or None."""
         return earliest(self.due_walls.next_time(), self.expiries.next_time())
 
@@ -376,17 +378,17 @@ class QueueGroup:
         """Queue a new or redriven record for delivery. It becomes ready, delayed, or waiting behind an earlier record
         with the same key.
         """
-        key = self._key(offset)
+        key = self._ordering_key_hash(offset)
         if key:
             head = self.keys.head(key)
             self.keys.add(key, offset)
-            if head is not None and offset < head and head not in self.waiting and self._withdraw(head):
+            if head is not None and offset < head and head not in self.waiting and self._withdraw_from_delivery(head):
                 self.waiting.add(head)
-        self._schedule_idle(offset, key, now)
+        self._expire_or_queue(offset, key, now)
 
     def requeue(self, offset: int, now: Now) -> None:
         """Requeue a record for delivery after its lease has ended."""
-        self._schedule_idle(offset, self._key(offset), now)
+        self._expire_or_queue(offset, self._ordering_key_hash(offset), now)
 
     def defer_expiry(self, offset: int) -> bool:
         """Start a scheduled record's time to live at its delivery time instead of its append time. Return False, and do
@@ -398,16 +400,16 @@ class QueueGroup:
         return bool(due_ms)
 
     def lease(self, offset: int) -> None:
-        key = self._key(offset)
+        key = self._ordering_key_hash(offset)
         if key:
             self.keys.lease(key)
 
-    def unlease(self, offset: int) -> None:
-        key = self._key(offset)
+    def unmark_key_in_flight(self, offset: int) -> None:
+        key = self._ordering_key_hash(offset)
         if key:
             self.keys.release_key(key)
 
-    def count_delivery(self, offset: int, lease: Lease) -> None:
+    def count_unacked_delivery(self, offset: int, lease: Lease) -> None:
         """Count a delivery under `lease` that ended without an acknowledgement."""
         records = self.records
         before = records.deliveries[offset]
@@ -422,20 +424,20 @@ class QueueGroup:
         self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
         self.counters[QueueCounter.PARKED] += 1
         if key := self._leave_key_queue(offset):
-            self._promote(key, now)
+            self._unblock_key_head(key, now)
 
     def close(self, offset: int, how: QueueCounter, now: Now) -> None:
         """Mark a record as finished for this queue group. The caller must have removed it from its previous state."""
-        key = self._key(offset)
-        self._close(offset, how, key)
+        key = self._ordering_key_hash(offset)
+        self._mark_finished(offset, how, key)
         if key:
-            self._promote(key, now)
+            self._unblock_key_head(key, now)
 
-    def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
+    def discard_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
         """Discard or dead-letter a record that awaits delivery, for the reason `how`. Return False, and do nothing, if
         the record is in flight, dead-lettered or finished.
         """
-        if not self._withdraw(offset):
+        if not self._withdraw_from_delivery(offset):
             return False
         self.discard_undelivered(offset, how, now)
         return True
@@ -444,10 +446,10 @@ class QueueGroup:
         """Remove a record from those that await delivery, and let its key continue without it. Return False, and do
         nothing, if it is not among them. The caller must give the record a new state.
         """
-        if not self._withdraw(offset):
+        if not self._withdraw_from_delivery(offset):
             return False
         if key := self._leave_key_queue(offset):
-            self._promote(key, now)
+            self._unblock_key_head(key, now)
         return True
 
     def index_reopened(self, offsets: Iterable[int], now: Now) -> None:
@@ -469,7 +471,7 @@ class QueueGroup:
         else:
             self.close(offset, how, now)
 
-    def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
+    def discard_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
         """Discard many records that await delivery, or dead-letter them if the queue group's settings say so for the
         reason `how`. `offsets` must be ascending.
         """
@@ -482,20 +484,20 @@ class QueueGroup:
                 self.discard_undelivered(offset, how, now)
             return
         keys = dict.fromkeys(
-            [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_ordered else ()
+            [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_key_ordered else ()
         )
-        self.close_many(offsets, how)
+        self.finish_records(offsets, how)
         for key in keys:
-            self._promote(key, now)
+            self._unblock_key_head(key, now)
 
-    def close_ready(self, below: int, how: QueueCounter) -> int:
+    def discard_ready_below(self, below: int, how: QueueCounter) -> int:
         """Discard the ready records before the offset `below` in bulk, and return how many. Records that were copied
         out of the log to survive retention are kept.
 
         This works on whole bitmap pages, because there may be many millions of records. It is only for groups without
         ordering, lanes or priorities.
         """
-        assert not self.is_ordered
+        assert not self.is_key_ordered
         assert not self.dispatch.has_lanes
         ready = self.dispatch.ready
         closed = 0
@@ -505,19 +507,19 @@ class QueueGroup:
                 closed += ready.discard_page(page, bits)
                 self.open.discard_page(page, bits)
                 for part in range(page * PAGE >> SHIFT, (page + 1) * PAGE >> SHIFT) if self.records else ():
-                    self._drop_page(part)
+                    self._drop_page_if_finished(part)
         self.closed += closed
         self.counters[how] += closed
         return closed
 
-    def close_parked(self, offset: int, how: QueueCounter) -> None:
+    def remove_dead_letter(self, offset: int, how: QueueCounter) -> None:
         """Permanently remove a dead letter from the queue group. It no longer blocks later records of its key, so key
         ordering needs no update.
         """
         self.parked.remove(offset)
-        self._close(offset, how, 0)
+        self._mark_finished(offset, how, 0)
 
-    def close_many(self, offsets: Sequence[int], how: QueueCounter) -> None:
+    def finish_records(self, offsets: Sequence[int], how: QueueCounter) -> None:
         """Mark the records at the ascending `offsets` as finished. The caller must have removed them from their
         previous states and from the per-key ordering queues.
         """
@@ -529,7 +531,7 @@ class QueueGroup:
             self.held.closed.update(offset for offset in offsets if offset in self.held)
         if self.records:
             for page in sorted({offset >> SHIFT for offset in offsets}):
-                self._drop_page(page)
+                self._drop_page_if_finished(page)
 
     def advance_time(self, now: Now, most: int) -> int:
         """Make delayed records deliverable once they are due, and expire records that are past their expiry time.
@@ -539,7 +541,7 @@ class QueueGroup:
         """
 
         def expire(offset: int) -> None:
-            self.close_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
+            self.discard_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
 
         count = self.due_ticks.fire_due(now.log_tick, most, self._mark_ready)
         count += self.due_walls.fire_due(now.wall_ms, most - count, self._mark_ready)
@@ -552,28 +554,28 @@ class QueueGroup:
 
     def reindex_in_steps(self, now: Now) -> Iterator[int]:
         """Do the work of `reindex`, and yield the number of records in each lease and each page that it has indexed."""
-        return self._index(now, owner=self)
+        return self._build_indexes(now, owner=self)
 
-    def reindex_aside(self, now: Now) -> Iterator[int]:
+    def reindex_and_swap(self, now: Now) -> Iterator[int]:
         """Do the same, but keep the old indexes until the last step, so that the group can be read meanwhile."""
         rebuilt = copy(self)
-        yield from rebuilt._index(now, owner=self)
+        yield from rebuilt._build_indexes(now, owner=self)
         self.dispatch, self.keys, self.aging = rebuilt.dispatch, rebuilt.keys, rebuilt.aging
         self.waiting, self.delayed = rebuilt.waiting, rebuilt.delayed
-        self.due_ticks, self.due_walls, self.expiries = rebuilt.schedules
+        self.due_ticks, self.due_walls, self.expiries = rebuilt.timer_queues
 
     # -- within ----------------------------------------------------------------------------------------------------
 
-    def _index(self, now: Now, owner: QueueGroup) -> Iterator[int]:
-        late = [schedule.late for schedule in self.schedules]
-        self._clear(self.dispatch.cursor, owner)
-        for schedule, moment in zip(self.schedules, late, strict=True):
+    def _build_indexes(self, now: Now, owner: QueueGroup) -> Iterator[int]:
+        late = [schedule.late for schedule in self.timer_queues]
+        self._clear_indexes(self.dispatch.cursor, owner)
+        for schedule, moment in zip(self.timer_queues, late, strict=True):
             schedule.late = moment
         leased = OffsetSet()
         for _, lease in self.leases:
-            for offset in lease.open_offsets():
+            for offset in lease.in_flight_offsets():
                 leased.add(offset)
-                if key := self._key(offset):
+                if key := self._ordering_key_hash(offset):
                     self.keys.lease(key)
             yield len(lease.offsets)
         plain = not self.records and not self.settings.is_fair
@@ -597,63 +599,63 @@ class QueueGroup:
         number = first >> SHIFT
         records = self.records
         if first < self.expired_below:
-            for offset in takewhile(self.expired_below.__gt__, _offsets(first, idle)):
+            for offset in takewhile(self.expired_below.__gt__, _offsets_in_bitmap(first, idle)):
                 self.defer_expiry(offset)
         self._index_expiries(number, now)
-        has_keys = self.is_ordered and number in records.keys.pages
+        has_keys = self.is_key_ordered and number in records.keys.pages
         due = records.due.stored_page(number)
         if not (has_keys or due or self.settings.is_fair or number in records.priorities.pages):
-            self.dispatch.ready.add_part(first, idle)
+            self.dispatch.ready.add_bitmap(first, idle)
         elif not has_keys and due and idle and (lowest := min(due)) >> 1 > now.wall_ms and not reduce(or_, due) & 1:
-            self.delayed.add_part(first, idle)
+            self.delayed.add_bitmap(first, idle)
             self.due_walls.add(lowest >> 1, first + due.index(lowest))
         else:
-            for offset in _offsets(first, idle | leased):
-                if key := self._key(offset):
+            for offset in _offsets_in_bitmap(first, idle | leased):
+                if key := self._ordering_key_hash(offset):
                     self.keys.add(key, offset)
                 if leased >> offset - first & 1:
                     continue
                 if key:
                     self.waiting.add(offset)
-                    self._promote(key, now)
+                    self._unblock_key_head(key, now)
                 else:
-                    self._make_available(offset, now)
+                    self._mark_ready_or_delayed(offset, now)
 
     def _index_expiries(self, page: int, now: Now) -> None:
         expires = self.records.expires
         if page in expires.pages:
-            for offset in _offsets(page << SHIFT, self.open.part(page << SHIFT, WIDTH)):
+            for offset in _offsets_in_bitmap(page << SHIFT, self.open.part(page << SHIFT, WIDTH)):
                 if not self.expiries.has_come(expires[offset], offset, now.wall_ms):
                     self.expiries.add(expires[offset], offset)
 
-    def _timers(self, clock: int, page: int) -> Iterator[Moment]:
+    def _delay_timers_of_page(self, clock: int, page: int) -> Iterator[Timer]:
         """Yield the timers of a page's delayed records: those in log ticks if `clock` is 1, and else the others."""
-        for offset in _offsets(page << SHIFT, self.delayed.part(page << SHIFT, WIDTH)):
+        for offset in _offsets_in_bitmap(page << SHIFT, self.delayed.part(page << SHIFT, WIDTH)):
             if (due := self.records.due[offset]) & 1 == clock:
-                yield Moment(due >> 1, offset)
+                yield Timer(due >> 1, offset)
 
-    def _key(self, offset: int) -> int:
-        return self.records.keys[offset] if self.is_ordered else 0
+    def _ordering_key_hash(self, offset: int) -> int:
+        return self.records.keys[offset] if self.is_key_ordered else 0
 
-    def _schedule_idle(self, offset: int, key: int, now: Now) -> None:
+    def _expire_or_queue(self, offset: int, key: int, now: Now) -> None:
         expires = self.records.expires[offset]
         is_too_old = offset < self.expired_below and not self.records.redrives[offset]
         if 0 < expires <= now.wall_ms or (is_too_old and not self.defer_expiry(offset)):
             self.discard_undelivered(offset, QueueCounter.EXPIRED, now)
         elif key:
             self.waiting.add(offset)
-            self._promote(key, now)
+            self._unblock_key_head(key, now)
         else:
-            self._make_available(offset, now)
+            self._mark_ready_or_delayed(offset, now)
 
-    def _promote(self, key: int, now: Now) -> None:
+    def _unblock_key_head(self, key: int, now: Now) -> None:
         """Unblock the oldest unfinished record of a key, unless it must wait for in-flight records of that key."""
         if key not in self.keys.leased or self.settings.early_key_retries:
             head = self.keys.head(key)
             if head is not None and self.waiting.discard(head):
-                self._make_available(head, now)
+                self._mark_ready_or_delayed(head, now)
 
-    def _make_available(self, offset: int, now: Now) -> None:
+    def _mark_ready_or_delayed(self, offset: int, now: Now) -> None:
         """Mark a record that is not blocked by key ordering as ready for delivery, or as delayed if it is not
         due yet.
         """
@@ -668,7 +670,7 @@ class QueueGroup:
         self.delayed.discard(offset)
         self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
 
-    def _withdraw(self, offset: int) -> bool:
+    def _withdraw_from_delivery(self, offset: int) -> bool:
         """Remove a record from those that await delivery (ready, waiting or delayed), and return whether it
         was there.
         """
@@ -678,11 +680,11 @@ class QueueGroup:
 
     def _leave_key_queue(self, offset: int) -> int:
         """Remove a record from the queue that keeps its key's records in order. Return the key's hash, or 0 if none."""
-        if key := self._key(offset):
+        if key := self._ordering_key_hash(offset):
             self.keys.remove(key, offset)
         return key
 
-    def _close(self, offset: int, how: QueueCounter, key: int) -> None:
+    def _mark_finished(self, offset: int, how: QueueCounter, key: int) -> None:
         self.open.discard(offset)
         self.closed += 1
         self.counters[how] += 1
@@ -690,16 +692,16 @@ class QueueGroup:
             self.keys.remove(key, offset)
         if offset in self.held:
             self.held.closed.add(offset)
-        self._drop_page(offset >> SHIFT)
+        self._drop_page_if_finished(offset >> SHIFT)
 
-    def _drop_page(self, page: int) -> None:
+    def _drop_page_if_finished(self, page: int) -> None:
         if not self.open.part(page << SHIFT, WIDTH):
             self.records.drop(page)
-            for schedule in (*self.schedules, self.aging):
+            for schedule in (*self.timer_queues, self.aging):
                 schedule.forget(page)
 
 
-def _offsets(first: int, bits: int) -> Iterator[int]:
+def _offsets_in_bitmap(first: int, bits: int) -> Iterator[int]:
     """Iterate over the offsets of a bitmap that begins at `first`, as ``OffsetSet.part`` returns it."""
     return offsets_in_page(first // PAGE, bits << first % PAGE)
 
@@ -747,7 +749,7 @@ class GroupCounts:
         return cls(
             group.start,
             group.frontier,
-            group.floor,
+            group.ack_floor,
             group.closed,
             group.ready,
             len(group.waiting),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from raftmq.core.partition.queues.leases import to_bytes
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Column, page_bits
+from raftmq.core.partition.queues.record_state import SHIFT, WIDTH, Column, decode_page_bitmap
 from raftmq.core.records.state_machine import StateKind
 from raftmq.internal.v1 import queues_pb2
 
@@ -109,10 +109,10 @@ class HeldRecords:
                 self._add(number, value)
             return
         row = queues_pb2.QueueHeldPageRow.FromString(value)
-        bits = page_bits(row.held)
+        bits = decode_page_bitmap(row.held)
         if not bits or number << SHIFT >= self.paged_below:
             raise ValueError(f"stored page {number} of the held records is empty or out of range")
-        self.offsets.add_part(number << SHIFT, bits)
+        self.offsets.add_bitmap(number << SHIFT, bits)
         self._sizes.set_page(number, row.sizes)
         self.bytes += sum(self._sizes.stored_page(number))
 

@@ -12,11 +12,11 @@ def check_group(group: QueueGroup, now: Now) -> None:
     meant for tests and simulation.
     """
     _check_states(group)
-    check_numbers(group)
+    check_state_counts(group)
     _check_index(group, now)
 
 
-def check_numbers(group: QueueGroup) -> None:
+def check_state_counts(group: QueueGroup) -> None:
     """Assert that the numbers of records in each state add up to the queue group's totals. This is a cheap check."""
     idle = group.ready + len(group.waiting) + len(group.delayed)
     opened = idle + group.leases.outstanding + len(group.parked.offsets)
@@ -27,7 +27,7 @@ def check_numbers(group: QueueGroup) -> None:
 def _check_states(group: QueueGroup) -> None:
     states: dict[int, RecordState] = {}
     for state in OPEN_STATES:
-        for offset in group.offsets_in(state):
+        for offset in group.offsets_in_state(state):
             assert offset not in states, f"offset {offset} is {state.value} and {states[offset].value}"
             states[offset] = state
     for offset in group.open:
@@ -44,10 +44,10 @@ def _check_index(group: QueueGroup, now: Now) -> None:
     """Check that the queue group's in-memory indexes match those that ``reindex`` rebuilds from its stored state."""
     before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
     kept = vars(group).copy()
-    times = (group.next_tick(), group.next_wall(), group.aging.next())
+    times = (group.next_timer_tick(), group.next_timer_wall_ms(), group.aging.next())
     group.reindex(now)
     after: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
-    times_after = (group.next_tick(), group.next_wall(), group.aging.next())
+    times_after = (group.next_timer_tick(), group.next_timer_wall_ms(), group.aging.next())
     vars(group).update(kept)
     for name, was, rebuilt in zip(("ready", "waiting", "delayed"), before, after, strict=True):
         assert was == rebuilt, f"{name} is {list(was)[:9]}, what is stored says {list(rebuilt)[:9]}"

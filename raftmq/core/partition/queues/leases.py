@@ -110,7 +110,7 @@ class Lease:
     def is_settled(self, position: int, kind: int) -> bool:
         return bool((self.settled or {}).get(kind, 0) >> position & 1)
 
-    def open_offsets(self) -> list[int]:
+    def in_flight_offsets(self) -> list[int]:
         """Return the offsets that are still in flight, in ascending order."""
         mask = self.outstanding
         if mask == (1 << len(self.offsets)) - 1:
@@ -186,7 +186,7 @@ class Leases:
         """The number of leases with outstanding records per worker. Workers with none are left out."""
         self.moved: dict[LeaseId, dict[int, LeaseId]] = {}
         """The leases of records that have their own deadline, by original lease and offset."""
-        self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
+        self._transaction_leases: dict[ProducerId, dict[LeaseId, Lease]] = {}
         """Leases that end with a producer's transaction."""
         self.reserved_records = Counter[ProducerId]()
         """The number of records in each producer's reserved leases."""
@@ -209,7 +209,9 @@ class Leases:
         lease = self._leases.get(lease_id)
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
-    def find_holder(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
+    def find_lease_of_record(
+        self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int
+    ) -> tuple[LeaseId, Lease | None]:
         """Return the id and lease that now hold the record, even if it was split off from its original lease.
 
         The lease is None as in ``find_live``.
@@ -227,10 +229,10 @@ class Leases:
         if lease.origin:
             self.moved.setdefault(lease.origin, {})[lease.offsets[0]] = lease_id
         if lease.producer_id:
-            self._reserved.setdefault(lease.producer_id, {})[lease_id] = lease
+            self._transaction_leases.setdefault(lease.producer_id, {})[lease_id] = lease
             self.reserved_records[lease.producer_id] += len(lease.offsets)
         else:
-            self._push(lease_id, lease)
+            self._push_deadline(lease_id, lease)
         if lease.outstanding == 0:
             self._note_settled(lease_id)
         else:
@@ -251,7 +253,7 @@ class Leases:
 
     def extend(self, lease_id: LeaseId, lease: Lease, deadline: int) -> None:
         lease.deadline = deadline
-        self._push(lease_id, lease)
+        self._push_deadline(lease_id, lease)
         self.changed.add(lease_id)
 
     def next_deadline(self) -> int | None:
@@ -280,19 +282,19 @@ class Leases:
             most -= max(1, lease.outstanding.bit_count())
         return over
 
-    def reserved_by(self, producer_id: ProducerId) -> Collection[Lease]:
+    def leases_in_transaction(self, producer_id: ProducerId) -> Collection[Lease]:
         """Return the leases whose records were acknowledged in this producer's open transaction."""
-        return self._reserved.get(producer_id, {}).values()
+        return self._transaction_leases.get(producer_id, {}).values()
 
-    def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
+    def pop_transaction_leases(self, producer_id: ProducerId) -> list[Lease]:
         """Remove the leases of this producer's transaction, and return them in order of lease id."""
-        over = sorted(self._reserved.pop(producer_id, {}).items(), key=lambda item: item[0])
+        over = sorted(self._transaction_leases.pop(producer_id, {}).items(), key=lambda item: item[0])
         del self.reserved_records[producer_id]
         for lease_id, lease in over:
             self._forget(lease_id, lease)
         return [lease for _, lease in over]
 
-    def _push(self, lease_id: LeaseId, lease: Lease) -> None:
+    def _push_deadline(self, lease_id: LeaseId, lease: Lease) -> None:
         end = (lease.deadline, lease_id)
         heappush(self._ends, end)
         heappush(self._due, end)
@@ -321,8 +323,8 @@ class Leases:
             self._settled_count -= 1
         self.changed.add(lease_id)
         if len(self._ends) > 2 * len(self._leases) + SETTLED_MAX:
-            self._ends = sorted(end for end in self._ends if self._is_true(end))
-            self._due = sorted(end for end in self._due if self._is_true(end))
+            self._ends = sorted(end for end in self._ends if self._is_current_deadline(end))
+            self._due = sorted(end for end in self._due if self._is_current_deadline(end))
         if len(self._workers) > 2 * len(self._leases) + SETTLED_MAX:
             self._workers = {lease.worker: lease.worker for lease in self._leases.values()}
 
@@ -331,7 +333,7 @@ class Leases:
         if not self.holders[lease.worker]:
             del self.holders[lease.worker]
 
-    def _is_true(self, end: tuple[int, LeaseId]) -> bool:
+    def _is_current_deadline(self, end: tuple[int, LeaseId]) -> bool:
         lease = self._leases.get(end[1])
         return lease is not None and lease.deadline == end[0]
 
@@ -352,7 +354,7 @@ BURST_MS = 100
 """The bucket keeps the unused tokens of at most this many milliseconds."""
 
 
-class Rate(NamedTuple):
+class DeliveryRateLimit(NamedTuple):
     """A queue group's delivery rate limit: `per_s` records per second (at least 1), split over `parts` partitions."""
 
     per_s: int
@@ -376,22 +378,22 @@ class TokenBucket:
         self.tick = tick
         """The log tick at which the tokens were counted."""
 
-    def available_tokens(self, rate: Rate, log_tick: int) -> int:
+    def available_tokens(self, rate: DeliveryRateLimit, log_tick: int) -> int:
         """Return how many records may be leased at the time `log_tick`."""
         return self._tokens_at(rate, log_tick) // rate.record
 
-    def take(self, rate: Rate, log_tick: int, count: int) -> None:
+    def take(self, rate: DeliveryRateLimit, log_tick: int, count: int) -> None:
         """Consume the tokens for delivering `count` records, which ``available_tokens`` must have permitted."""
         self.tokens = self._tokens_at(rate, log_tick) - count * rate.record
         self.tick = log_tick
 
-    def next_tick(self, rate: Rate) -> int:
+    def next_available_tick(self, rate: DeliveryRateLimit) -> int:
         """Return the earliest time, on the log's monotonic clock, at which the bucket has enough tokens to deliver a
         record.
         """
         return self.tick + max(0, -(-(rate.record - self.tokens) // rate.per_s))
 
-    def _tokens_at(self, rate: Rate, log_tick: int) -> int:
+    def _tokens_at(self, rate: DeliveryRateLimit, log_tick: int) -> int:
         return min(self.tokens + (log_tick - self.tick) * rate.per_s, max(rate.record, rate.per_s * BURST_MS))
 
 

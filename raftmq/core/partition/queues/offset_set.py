@@ -22,11 +22,11 @@ _LAST = WIDTH - 1
 class OffsetSet:
     """A set of offsets that iterates in ascending order."""
 
-    __slots__ = ("_count", "_order", "_pages")
+    __slots__ = ("_count", "_pages", "_sorted_page_numbers")
 
     def __init__(self) -> None:
         self._pages: dict[int, int] = {}
-        self._order: list[int] = []
+        self._sorted_page_numbers: list[int] = []
         """The numbers of the non-empty pages, in ascending order."""
         self._count = 0
 
@@ -51,8 +51,8 @@ class OffsetSet:
 
         Runs end at page bounds.
         """
-        for number in self._order[bisect_left(self._order, first >> SHIFT) :]:
-            yield from _runs(number, self._pages.get(number, 0))
+        for number in self._sorted_page_numbers[bisect_left(self._sorted_page_numbers, first >> SHIFT) :]:
+            yield from _runs_in_page(number, self._pages.get(number, 0))
 
     def offsets(self, first: int = 0) -> Iterator[int]:
         """Yield the offsets from `first` on, in ascending order."""
@@ -61,19 +61,19 @@ class OffsetSet:
 
     def without(self, other: OffsetSet) -> Iterator[int]:
         """Yield the offsets that are not in `other`, in ascending order. The set must not change meanwhile."""
-        for number in self._order:
+        for number in self._sorted_page_numbers:
             yield from offsets_in_page(number, self._pages[number] & ~other.page(number))
 
     def count_from(self, first: int) -> int:
         """Return the number of offsets that are `first` or higher."""
-        numbers = self._order[bisect_left(self._order, first >> SHIFT) :]
+        numbers = self._sorted_page_numbers[bisect_left(self._sorted_page_numbers, first >> SHIFT) :]
         return sum((self._pages[number] >> max(0, first - (number << SHIFT))).bit_count() for number in numbers)
 
     def lowest(self) -> int | None:
-        if not self._order:
+        if not self._sorted_page_numbers:
             return None
-        page = self._pages[self._order[0]]
-        return (self._order[0] << SHIFT) + (page & -page).bit_length() - 1
+        page = self._pages[self._sorted_page_numbers[0]]
+        return (self._sorted_page_numbers[0] << SHIFT) + (page & -page).bit_length() - 1
 
     def add(self, offset: int) -> None:
         self._put(offset >> SHIFT, 1 << (offset & _LAST))
@@ -84,7 +84,7 @@ class OffsetSet:
 
     def add_range(self, first: int, after: int) -> None:
         """Add all offsets in [first, after)."""
-        for number, mask in _masks(first, after):
+        for number, mask in _range_masks_by_page(first, after):
             self._put(number, mask)
 
     def add_sorted(self, offsets: Sequence[int]) -> None:
@@ -102,13 +102,13 @@ class OffsetSet:
         range.
         """
         if first < after and first >> SHIFT == (after - 1) >> SHIFT:
-            return self._take(first >> SHIFT, _mask(first, after))
-        low = bisect_left(self._order, first >> SHIFT)
-        numbers = self._order[low : bisect_left(self._order, ((after - 1) >> SHIFT) + 1)]
+            return self._take(first >> SHIFT, _range_mask(first, after))
+        low = bisect_left(self._sorted_page_numbers, first >> SHIFT)
+        numbers = self._sorted_page_numbers[low : bisect_left(self._sorted_page_numbers, ((after - 1) >> SHIFT) + 1)]
         taken = 0
         for number in numbers:
             begin, end = max(first, number << SHIFT), min(after, (number + 1) << SHIFT)
-            taken += sum(self._take(page, mask) for page, mask in _masks(begin, end))
+            taken += sum(self._take(page, mask) for page, mask in _range_masks_by_page(begin, end))
         return taken
 
     def discard_sorted(self, offsets: Sequence[int]) -> int:
@@ -122,14 +122,14 @@ class OffsetSet:
     def take_lowest(self, most: int) -> array[int]:
         """Take out up to `most` offsets, the lowest ones."""
         taken = array("Q")
-        while self._order and len(taken) < most:
-            number = self._order[0]
-            for first, after in _runs(number, self._pages[number]):
+        while self._sorted_page_numbers and len(taken) < most:
+            number = self._sorted_page_numbers[0]
+            for first, after in _runs_in_page(number, self._pages[number]):
                 count = min(after - first, most - len(taken))
                 taken.fromlist(list(range(first, first + count)))
                 if len(taken) == most:
                     break
-            self._take(number, _mask(number << SHIFT, taken[-1] + 1))
+            self._take(number, _range_mask(number << SHIFT, taken[-1] + 1))
         return taken
 
     def part(self, first: int, width: int) -> int:
@@ -138,14 +138,14 @@ class OffsetSet:
         """
         return self._pages.get(first >> SHIFT, 0) >> (first & _LAST) & ((1 << width) - 1)
 
-    def add_part(self, first: int, bits: int) -> None:
+    def add_bitmap(self, first: int, bits: int) -> None:
         """Add the offsets of a bitmap that begins at `first`, as `part` returns it."""
         if bits:
             self._put(first >> SHIFT, bits << (first & _LAST))
 
     def parts(self, width: int, first: int = 0) -> Iterator[int]:
         """Yield, in ascending order from `first`, the start of each aligned range of `width` that has an offset."""
-        for number in self._order[bisect_left(self._order, first >> SHIFT) :]:
+        for number in self._sorted_page_numbers[bisect_left(self._sorted_page_numbers, first >> SHIFT) :]:
             starts = range(number << SHIFT, (number + 1) << SHIFT, width)
             yield from (at for at in starts if at >= first and self.part(at, width))
 
@@ -166,12 +166,12 @@ class OffsetSet:
 
     def pages(self) -> list[int]:
         """Return the numbers of the non-empty bitmap chunks (pages), in ascending order."""
-        return list(self._order)
+        return list(self._sorted_page_numbers)
 
     def _put(self, number: int, mask: int) -> None:
         page = self._pages.get(number)
         if page is None:
-            insort(self._order, number)
+            insort(self._sorted_page_numbers, number)
             page = 0
         self._pages[number] = page | mask
         self._count += mask.bit_count() - (page & mask).bit_count()
@@ -186,7 +186,7 @@ class OffsetSet:
             self._pages[number] = left
         else:
             del self._pages[number]
-            del self._order[bisect_left(self._order, number)]
+            del self._sorted_page_numbers[bisect_left(self._sorted_page_numbers, number)]
         self._count -= taken
         return taken
 
@@ -211,7 +211,7 @@ class StoredOffsetSet(OffsetSet):
 
 def offsets_in_page(number: int, bits: int) -> Iterator[int]:
     """Yield the offsets that the `bits` of the bitmap chunk (page) with this `number` represent, in ascending order."""
-    for first, after in _runs(number, bits):
+    for first, after in _runs_in_page(number, bits):
         yield from range(first, after)
 
 
@@ -219,10 +219,10 @@ def page_mask(number: int, first: int, after: int) -> int:
     """Return the bitmap of the offsets in [first, after) that lie in the page with this `number`."""
     first = max(first, number << SHIFT)
     after = min(after, (number + 1) << SHIFT)
-    return _mask(first, after) if first < after else 0
+    return _range_mask(first, after) if first < after else 0
 
 
-def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
+def _runs_in_page(number: int, bits: int) -> Iterator[tuple[int, int]]:
     at = number << SHIFT
     while bits:
         skip = (bits & -bits).bit_length() - 1
@@ -233,19 +233,19 @@ def _runs(number: int, bits: int) -> Iterator[tuple[int, int]]:
         at += skip + length
 
 
-def _mask(first: int, after: int) -> int:
+def _range_mask(first: int, after: int) -> int:
     """Return the bitmask of the offsets in [first, after), which must all be in one page."""
     return ((1 << (after - first)) - 1) << (first & _LAST)
 
 
-def _masks(first: int, after: int) -> Iterator[tuple[int, int]]:
+def _range_masks_by_page(first: int, after: int) -> Iterator[tuple[int, int]]:
     """Split the offset range [first, after) into one (chunk number, bitmask) pair for each bitmap chunk that
     it covers.
     """
     while first < after:
         number = first >> SHIFT
         end = min(after, (number + 1) << SHIFT)
-        yield number, _mask(first, end)
+        yield number, _range_mask(first, end)
         first = end
 
 

@@ -30,7 +30,7 @@ _KEY_BYTES = 300
 _pages_of = attrgetter("pages")
 
 
-def page_bits(stored: bytes) -> int:
+def decode_page_bitmap(stored: bytes) -> int:
     """Decode the bitmap of one page. Raises ValueError if it is too long."""
     bits = int.from_bytes(stored, "little")
     if bits >> WIDTH:
@@ -54,11 +54,11 @@ class Column:
     would otherwise take several kilobytes.
     """
 
-    __slots__ = ("_code", "_limit", "pages")
+    __slots__ = ("_max_value", "_typecode", "pages")
 
     def __init__(self, code: str) -> None:
-        self._code = code
-        self._limit = (1 << 8 * _BYTES[code]) - 1
+        self._typecode = code
+        self._max_value = (1 << 8 * _BYTES[code]) - 1
         self.pages: dict[int, array[int] | _SparsePage] = {}
 
     @property
@@ -67,7 +67,7 @@ class Column:
         if not self.pages:
             return 0
         lengths = list(map(len, islice(reversed(self.pages.values()), 8)))
-        sizes = [WIDTH * _BYTES[self._code] if length == WIDTH else _SPARSE_BYTES for length in lengths]
+        sizes = [WIDTH * _BYTES[self._typecode] if length == WIDTH else _SPARSE_BYTES for length in lengths]
         return len(self.pages) * (sum(sizes) // len(sizes) + _PAGE_OVERHEAD_BYTES)
 
     def __getitem__(self, offset: int) -> int:
@@ -82,7 +82,7 @@ class Column:
             page = self.pages[offset >> SHIFT] = _SparsePage()
         elif len(page) == SPARSE_MAX:
             page = self.pages[offset >> SHIFT] = self._as_array(page)
-        page[offset & _LAST] = min(value, self._limit)
+        page[offset & _LAST] = min(value, self._max_value)
 
     def get_all(self, offsets: Sequence[int]) -> list[int]:
         page_of = self.pages.get
@@ -90,7 +90,7 @@ class Column:
 
     def set_in_page(self, offsets: Sequence[int], values: Sequence[int]) -> None:
         """Set the numbers of offsets that are all in one page."""
-        if len(offsets) <= SPARSE_MAX or not all(values) or max(values) > self._limit:
+        if len(offsets) <= SPARSE_MAX or not all(values) or max(values) > self._max_value:
             for offset, value in zip(offsets, values, strict=True):
                 self[offset] = value
             return
@@ -110,7 +110,7 @@ class Column:
                 f"a stored chunk of a queue's record attributes has an invalid length of {len(values)} records"
             )
         numbers = values[:]  # a list gives an array without spare capacity
-        page = array(self._code, numbers)
+        page = array(self._typecode, numbers)
         is_sparse = numbers.count(0) >= WIDTH - SPARSE_MAX
         self.pages[number] = _SparsePage(compress(enumerate(numbers), numbers)) if is_sparse else page
 
@@ -126,7 +126,7 @@ class Column:
     def _as_array(self, page: array[int] | _SparsePage) -> array[int]:
         if not isinstance(page, _SparsePage):
             return page
-        values = array(self._code, [0]) * WIDTH
+        values = array(self._typecode, [0]) * WIDTH
         for position, value in page.items():
             values[position] = value
         return values
@@ -214,7 +214,7 @@ class Records:
         stored: dict[str, Any] = {name: column.stored_page(number) for name, column in self._columns.items()}
         return queues_pb2.QueueRecordsRow(**stored).SerializeToString() or None
 
-    def decode(self, number: int, value: bytes) -> None:
+    def load_page(self, number: int, value: bytes) -> None:
         """Restore the record attributes of one fixed-size offset range (page) from storage. Raises ValueError,
         DecodeError or OverflowError.
         """

@@ -20,7 +20,7 @@ class Ordering(IntEnum):
     """A record is delivered only when all earlier ones of its key are final or parked."""
 
 
-class AtEnd(IntEnum):
+class RetriesExhaustedAction(IntEnum):
     """What happens to a record that has failed too often: it is dead-lettered or dropped. The numbers are stored in the
     log.
     """
@@ -57,7 +57,7 @@ class QueueSettings:
     """The duration of a lease whose grant specifies none. It is at least 1."""
     attempts_max: int = 10
     """The number of failures after which a record is parked or dropped. 0 means no limit."""
-    at_end: AtEnd = AtEnd.PARK
+    at_end: RetriesExhaustedAction = RetriesExhaustedAction.PARK
     backoff_first_ms: int = 1000
     """The retry delay after a record's first failure. It is at most `backoff_max_ms`."""
     backoff_factor_percent: int = 200

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 
 from raftmq.common.ids import LeaseId, QueueId
 from raftmq.core.partition.queues.dead_letters import DeadLetterStore
-from raftmq.core.partition.queues.delivery_index import Moment
+from raftmq.core.partition.queues.delivery_index import Timer
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.leases import Breaker, Lease, TokenBucket, to_bytes
@@ -60,7 +60,7 @@ def changed_rows(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iter
     """Yield the key-value pairs of persisted queue state that changed, in any order, and mark them as written."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.changed:
-        yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), _encode_open(group, page)
+        yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), _encode_unfinished_bitmap(group, page)
     for lease_id in group.leases.changed:
         lease = group.leases.get(lease_id)
         yield StateKind.QUEUE_LEASE, _KEY.pack(queue_id, lease_id), None if lease is None else lease.encode()
@@ -117,7 +117,7 @@ def all_rows(queue_id: QueueId, group: QueueGroup, paged_below: int) -> Iterator
     """Yield the queue group's whole state as key-value pairs for storage, sorted by kind and key."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.pages():
-        value = _encode_open(group, page)
+        value = _encode_unfinished_bitmap(group, page)
         assert value is not None
         yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), value
     for lease_id, lease in group.leases:
@@ -156,8 +156,8 @@ def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
     group.drain = TokenBucket(row.drain_tokens, row.drain_tick)
     group.breaker = Breaker(row.breaker_failures, row.breaker_until)
     group.processed = ProcessedKeys(row.processed_total)
-    for schedule, late in zip(group.schedules, row.late, strict=False):
-        schedule.late = Moment(late.time, late.offset) if late.time else None
+    for schedule, late in zip(group.timer_queues, row.late, strict=False):
+        schedule.late = Timer(late.time, late.offset) if late.time else None
     return group
 
 
@@ -180,7 +180,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
         case StateKind.QUEUE_LEASE:
             group.leases.add(LeaseId(number), Lease.decode(value))
         case StateKind.QUEUE_RECORDS:
-            group.records.decode(number, value)
+            group.records.load_page(number, value)
         case StateKind.QUEUE_PARKED:
             group.parked.load(number, value)
         case StateKind.QUEUE_PARKED_PAGE:
@@ -199,12 +199,12 @@ def mark_stored(group: QueueGroup) -> None:
     group.parked.obsolete.clear()
 
 
-def _encode_open(group: QueueGroup, page: int) -> bytes | None:
+def _encode_unfinished_bitmap(group: QueueGroup, page: int) -> bytes | None:
     bits = group.open.page(page)
     return queues_pb2.QueueOpenRow(open=to_bytes(bits)).SerializeToString() if bits else None
 
 
-def _known_counters(counters: list[int]) -> list[int]:
+def _backward_compatible_counters(counters: list[int]) -> list[int]:
     """Omit the most recently added counters from a persisted queue group while they are 0, so that older releases can
     read it.
     """
@@ -215,7 +215,7 @@ def _known_counters(counters: list[int]) -> list[int]:
 
 
 def _encode_group(group: QueueGroup) -> bytes:
-    late = [schedule.late or Moment(0, 0) for schedule in group.schedules]
+    late = [schedule.late or Timer(0, 0) for schedule in group.timer_queues]
     return queues_pb2.QueueGroupRow(
         settings=group.settings.to_proto(),
         start=group.start,
@@ -223,7 +223,7 @@ def _encode_group(group: QueueGroup) -> bytes:
         closed=group.closed,
         expired_below=group.expired_below,
         next_lease=group.next_lease,
-        counters=_known_counters(group.counters),
+        counters=_backward_compatible_counters(group.counters),
         lane_cursor=group.dispatch.cursor,
         drain_tokens=group.drain.tokens,
         drain_tick=group.drain.tick,

@@ -21,7 +21,7 @@ from raftmq.core.partition.queues.commands import (
 )
 from raftmq.core.partition.queues.delivery_state import GroupCounts, Now, QueueCounter, QueueGroup, earliest
 from raftmq.core.partition.queues.held_records import HeldRecords
-from raftmq.core.partition.queues.invariants import check_group, check_numbers
+from raftmq.core.partition.queues.invariants import check_group, check_state_counts
 from raftmq.core.partition.queues.leases import Breaker
 from raftmq.core.partition.queues.offset_set import offsets_in_page
 from raftmq.core.partition.queues.record_state import WIDTH
@@ -43,17 +43,17 @@ REINDEXED_MAX = 2_048
 _ALL = 1 << 62
 UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
 FENCED = Rejected(RejectReason.FENCED)
-Joins = Callable[[commands.Reserve], bool]
+Joins = Callable[[commands.AckInTransaction], bool]
 
 
-class Bounds(NamedTuple):
+class LogBounds(NamedTuple):
     """The start offset and the committed end offset of the log, as of the entry that is being applied."""
 
     log_start: Offset
     committed: Offset
 
 
-class Due(NamedTuple):
+class NextDeadlines(NamedTuple):
     """When the next queue timer is due on each of two clocks: the log's monotonic clock (`log_tick`) and wall-clock
     time. None means no timer on that clock.
     """
@@ -67,14 +67,14 @@ class Due(NamedTuple):
         )
 
 
-NEVER = Due(None, None)
+NEVER = NextDeadlines(None, None)
 
 
 class Queues:
     """The state of all queue groups in a partition. It depends only on the applied entries, and is not thread-safe.
 
-    Leaders use ``groups`` (read only), ``next_deadlines``, ``depth``, ``pinned_offsets``, ``needed_from``,
-    ``done_below``, ``held``.
+    Leaders use ``groups`` (read only), ``next_deadlines``, ``depth``, ``pinned_offsets``, ``first_needed_offset``,
+    ``finished_below_offset``, ``held``.
 
     Trims and compaction wait only for the `retaining_groups`. Any other group loses the records that they remove,
     except for its dead letters.
@@ -92,10 +92,10 @@ class Queues:
         """
         self._removed_groups: list[tuple[QueueId, QueueGroup, int]] = []
         """The removed groups whose rows have yet to be deleted, each with the `paged_below` of that time."""
-        self._reindexing: dict[QueueId, Iterator[int]] = {}
+        self._reindex_steps_by_group: dict[QueueId, Iterator[int]] = {}
         """The remaining steps for the groups whose indexes still follow their previous settings. Such a group may be
         read, but must not change."""
-        self._due: Due | None = None
+        self._due: NextDeadlines | None = None
         """The cached result of `due`, or None if it must be recomputed."""
         self._now = Now(0, 0)
         """The timestamps of the newest entry."""
@@ -112,11 +112,11 @@ class Queues:
         queues = {queue_id: group for queue_id, group in self.groups.items() if not group.settings.is_share}
         return self.groups if len(queues) == len(self.groups) or self.retains_for_all_groups() else queues
 
-    def first_readable(self, settings: QueueSettings) -> Offset:
+    def earliest_start_offset(self, settings: QueueSettings) -> Offset:
         """Return the earliest offset at which a group with these settings can start."""
         return self.log_start if settings.is_share else self.whole_from
 
-    def next_deadlines(self) -> Due:
+    def next_deadlines(self) -> NextDeadlines:
         """Return when the next lease ends, or the next record becomes ready or expires.
 
         The leader proposes an entry (a tick, if it has nothing else) once that entry's log tick or wall-clock time
@@ -125,9 +125,9 @@ class Queues:
         if self._due is None:
             tick = wall = None
             for group in self.groups.values():
-                tick = earliest(tick, group.next_tick())
-                wall = earliest(wall, group.next_wall())
-            self._due = Due(tick, wall)
+                tick = earliest(tick, group.next_timer_tick())
+                wall = earliest(wall, group.next_timer_wall_ms())
+            self._due = NextDeadlines(tick, wall)
         return self._due
 
     @property
@@ -157,23 +157,25 @@ class Queues:
         A trim would take them from a queue, so the leader first proposes a Hold for each.
         """
         if with_idle:
-            return list(islice(self._open_in_log(below), most))
+            return list(islice(self._unfinished_unheld_offsets(below), most))
         offsets = set[int]()
         keepers = self.retaining_groups()
         for queue_id, group in self.groups.items():
             if queue_id in keepers:
-                offsets.update(self._first_in_log(group.set_aside(), below, most))
-                offsets.update(self._first_in_log(group.waiting_with_time(below, self._now), below, most))
+                offsets.update(self._first_unheld_offsets(group.set_aside(), below, most))
+                offsets.update(
+                    self._first_unheld_offsets(group.key_blocked_delayed_offsets(below, self._now), below, most)
+                )
             else:
-                offsets.update(self._first_in_log(group.parked.offsets.without(self.held.offsets), below, most))
+                offsets.update(self._first_unheld_offsets(group.parked.offsets.without(self.held.offsets), below, most))
         return [Offset(offset) for offset in sorted(offsets)[:most]]
 
-    def sparse_range(self, share: int, most: int) -> tuple[Offset, Offset]:
+    def mostly_finished_range(self, share: int, most: int) -> tuple[Offset, Offset]:
         """Return the longest range of offsets, from the first open record that is not held, in which at most one in
         `share` is such a record, and at most `most` are. Holding those few would let a trim pass the whole range.
         """
-        end = self.known_below()
-        offsets = self._open_in_log(end)
+        end = self.enqueued_below_offset()
+        offsets = self._unfinished_unheld_offsets(end)
         below = first = next(offsets, end)
         still_open = max(
             group.open.count_from(first) - group.open.count_from(end) for group in self.retaining_groups().values()
@@ -184,7 +186,7 @@ class Queues:
                 below = following
         return first, below
 
-    def needed_from(self) -> Offset | None:
+    def first_needed_offset(self) -> Offset | None:
         """Return the first offset that must stay in the log because it still awaits delivery to a queue group, or None
         if no group's retention mode requires that. ``pinned_offsets`` covers in-flight, delayed and dead-lettered
         records.
@@ -197,9 +199,9 @@ class Queues:
             return None
         all_groups = QueueRetention.ALL_GROUPS in kinds
         asked = [group for group in groups if all_groups or group.settings.retention is not QueueRetention.KEEP]
-        return Offset(min(self._first_idle(group) for group in asked))
+        return Offset(min(self._first_idle_offset(group) for group in asked))
 
-    def done_below(self) -> Offset:
+    def finished_below_offset(self) -> Offset:
         """Return the offset below which all `retaining_groups` have finished with the log, so that retention may delete
         it.
         In-flight, delayed and dead-lettered records do not hold this offset back, because they can be copied out first.
@@ -207,9 +209,9 @@ class Queues:
         If a group removes closed records, the log may be trimmed there at once. With ``retains_for_all_groups``, the
         consumer groups must agree too.
         """
-        return Offset(min(map(self._first_idle, self.retaining_groups().values()), default=_ALL))
+        return Offset(min(map(self._first_idle_offset, self.retaining_groups().values()), default=_ALL))
 
-    def known_below(self) -> Offset:
+    def enqueued_below_offset(self) -> Offset:
         """Return the lowest offset that one of the `retaining_groups` has not yet read from the log.
 
         A trim for age or size stops here, because later records may be scheduled.
@@ -217,24 +219,24 @@ class Queues:
         return Offset(min((group.frontier for group in self.retaining_groups().values()), default=_ALL))
 
     @property
-    def skips_in_bulk(self) -> bool:
+    def can_skip_in_bulk(self) -> bool:
         """Whether a trim needs no work for each record that it skips."""
-        return all(map(command_handlers.skips_in_bulk, self.groups.values()))
+        return all(map(command_handlers.can_skip_in_bulk, self.groups.values()))
 
-    def trim_step(self, wanted: Offset, most: int) -> Offset:
+    def next_trim_offset(self, wanted: Offset, most: int) -> Offset:
         """Return the highest offset up to `wanted` for which a trim skips at most `most` records of a group singly."""
         for group in self.groups.values():
-            if not command_handlers.skips_in_bulk(group):
+            if not command_handlers.can_skip_in_bulk(group):
                 wanted = Offset(
                     next(islice(command_handlers.offsets_to_skip(group, wanted, self._now), most, None), wanted)
                 )
         return wanted
 
-    def trim_steps(self, first: Offset, wanted: Offset, most: int) -> set[int]:
+    def trim_step_offsets(self, first: Offset, wanted: Offset, most: int) -> set[int]:
         """Return offsets that cut the range from `first` to `wanted` into parts, of which a trim skips at most `most`
         records of a group singly. `most` must be a power of two, and no larger than a page of offsets.
         """
-        groups = (group for group in self.groups.values() if not command_handlers.skips_in_bulk(group))
+        groups = (group for group in self.groups.values() if not command_handlers.can_skip_in_bulk(group))
         return {start for group in groups for start in takewhile(wanted.__gt__, group.open.parts(most, first + 1))}
 
     def needs_reindex(self, op: QueueOp) -> bool:
@@ -266,7 +268,11 @@ class Queues:
             if not op.offsets and (group is None or group.leases.find_live(op.lease, op.secret, log_tick) is None):
                 return f"lease {op.lease} of queue group {op.group} is not known"
             for offset in op.offsets:
-                lease = None if group is None else group.leases.find_holder(op.lease, op.secret, offset, log_tick)[1]
+                lease = (
+                    None
+                    if group is None
+                    else group.leases.find_lease_of_record(op.lease, op.secret, offset, log_tick)[1]
+                )
                 if lease is None:
                     return f"lease {op.lease} of queue group {op.group} has expired or is unknown"
                 position = lease.position(offset)
@@ -278,10 +284,10 @@ class Queues:
 
     def check(self, now: Now) -> None:
         """Check the invariants of every queue group and raise AssertionError if one fails. For tests and simulation."""
-        for queue_id in sorted(self.groups.keys() - self._reindexing.keys()):
+        for queue_id in sorted(self.groups.keys() - self._reindex_steps_by_group.keys()):
             check_group(self.groups[queue_id], now)
         for offset in () if self.has_orphans else self.held.offsets:
-            assert self._is_open(offset), f"offset {offset} is held, and open in no group"
+            assert self._is_unfinished_in_any_group(offset), f"offset {offset} is held, and open in no group"
 
     # -- entries ---------------------------------------------------------------------------------------------------
 
@@ -292,10 +298,10 @@ class Queues:
         self._now = now
         if self.groups and self.next_deadlines().is_over(now):
             self._fire_timers(now)
-            self._free()
+            self._free_unneeded_held_records()
 
     def apply(
-        self, command: QueueCommand, now: Now, bounds: Bounds, joins: Joins = lambda _: True
+        self, command: QueueCommand, now: Now, bounds: LogBounds, joins: Joins = lambda _: True
     ) -> tuple[QueueAnswer, ...]:
         """Fire the timers that are due at `now`, apply the command's queue operations in order, and return one result
         for each.
@@ -307,22 +313,22 @@ class Queues:
         self._fire_timers(now)
         answers = tuple(
             [
-                FENCED if isinstance(op, commands.Reserve) and not joins(op) else self._apply(op, now, bounds)
+                FENCED if isinstance(op, commands.AckInTransaction) and not joins(op) else self._apply(op, now, bounds)
                 for op in command.ops
             ]
         )
         self._due = None
-        self._free()
+        self._free_unneeded_held_records()
         if self.has_orphans and any(isinstance(op, commands.Remove | commands.Seek) for op in command.ops):
-            self._free_orphans()
+            self._free_orphaned_held_records()
         return answers
 
     def reindex_slice(self) -> bool:
         """Continue to rebuild the indexes of groups whose settings have changed, and return whether work is left."""
-        for queue_id, steps in list(self._reindexing.items()):
+        for queue_id, steps in list(self._reindex_steps_by_group.items()):
             if any(count >= REINDEXED_MAX for count in accumulate(steps)):
                 return True
-            del self._reindexing[queue_id]
+            del self._reindex_steps_by_group[queue_id]
             self._due = None
         return False
 
@@ -340,10 +346,10 @@ class Queues:
         held, *parked = (list(takewhile(below.__gt__, offsets.offsets(first))) for offsets in sets)
         self.held.advance_paging(below, held)
         for (queue_id, group), offsets in zip(self.groups.items(), parked, strict=True):
-            group.parked.replace_rows(first, below, offsets)
+            group.parked.convert_rows_to_pages(first, below, offsets)
             self._changed.add(queue_id)
         if self.has_orphans:
-            self._free_orphans()
+            self._free_orphaned_held_records()
 
     def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
         """Acknowledge the queue records that a transaction consumed if it committed, or release them if it aborted. The
@@ -351,8 +357,8 @@ class Queues:
         """
         for queue_id in sorted(self.groups):
             if command_handlers.end_transaction(self.groups[queue_id], producer_id, now, commit=commit):
-                self._note(queue_id)
-        self._free()
+                self._mark_group_dirty(queue_id)
+        self._free_unneeded_held_records()
 
     def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
         """Prepare the queue groups for retention to delete the log before the offset `wanted`, and return the offset up
@@ -363,19 +369,19 @@ class Queues:
 
         Records that a group has not enqueued yet, including scheduled ones, are removed only if `makes_room` is set.
         """
-        needed = self.needed_from()
+        needed = self.first_needed_offset()
         below: int = wanted if needed is None else min(wanted, needed)
         if not makes_room:
-            below = min(below, self.known_below())
+            below = min(below, self.enqueued_below_offset())
         start = self.deletable_below(Offset(below))
         if makes_room:
             below = start  # skip only what is really trimmed, since only that frees space
         # Otherwise records behind a leased one are skipped as well: the next trim gets past it, and a slow group does
         # not keep the log forever.
         for queue_id, group in sorted(self.groups.items()):
-            if command_handlers.skip(group, start if group.settings.is_share else below, now):
-                self._note(queue_id)
-        self._free()
+            if command_handlers.skip_trimmed_records(group, start if group.settings.is_share else below, now):
+                self._mark_group_dirty(queue_id)
+        self._free_unneeded_held_records()
         return start
 
     def deletable_below(self, wanted: Offset) -> Offset:
@@ -395,7 +401,7 @@ class Queues:
             for offset in group.open.offsets(0) if records.expires.pages else ():
                 if (later_ms := gap.postpone_expiry(at_ms := records.expires[offset])) != at_ms:
                     records.set(records.expires, offset, later_ms)
-                    self._note(queue_id)
+                    self._mark_group_dirty(queue_id)
                     has_changed = True
         return has_changed
 
@@ -452,12 +458,12 @@ class Queues:
         for group in self.groups.values():
             for _ in group.reindex_in_steps(now):
                 yield
-            check_numbers(group)
+            check_state_counts(group)
             state_codec.mark_stored(group)
 
     # -- within ----------------------------------------------------------------------------------------------------
 
-    def _note(self, queue_id: QueueId) -> None:
+    def _mark_group_dirty(self, queue_id: QueueId) -> None:
         self._changed.add(queue_id)
         self._due = None
 
@@ -467,69 +473,69 @@ class Queues:
             group = self.groups[queue_id]
             most = left if group.settings.rules else _ALL
             before = len(group.leases)
-            is_due = Due(group.next_tick(), group.next_wall()).is_over(now)
+            is_due = NextDeadlines(group.next_timer_tick(), group.next_timer_wall_ms()).is_over(now)
             done = group.advance_time(now, most) if is_due else 0
             done += command_handlers.expire(group, now, most - done)
             left = max(0, left - done)
             if is_due or len(group.leases) != before:
-                self._note(queue_id)
+                self._mark_group_dirty(queue_id)
 
-    def _apply(self, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
-        if isinstance(op, commands.Hold):
+    def _apply(self, op: QueueOp, now: Now, bounds: LogBounds) -> QueueAnswer:
+        if isinstance(op, commands.HoldRecordCopy):
             return self._hold_record(op, bounds)
         if isinstance(op, commands.Configure) and op.group not in self.groups:
             start = self._nearest_start(op.start, op.settings, bounds)
             self.groups[op.group] = QueueGroup(op.settings, start, self.held)
-            self._note(op.group)
+            self._mark_group_dirty(op.group)
             return DONE
         group = self.groups.get(op.group)
         if group is None:
             return UNKNOWN_GROUP
-        for _ in self._reindexing.pop(op.group, ()):
+        for _ in self._reindex_steps_by_group.pop(op.group, ()):
             pass
         if isinstance(op, commands.Remove):
-            self._remove(op.group, group)
+            self._remove_group(op.group, group)
             return DONE
         if group.settings.is_share:
-            self._skip_deleted(op.group, now)
-        answer = self._apply_to(group, op, now, bounds)
+            self._skip_trimmed_records(op.group, now)
+        answer = self._apply_to_group(group, op, now, bounds)
         if not isinstance(answer, Rejected):
             self._changed.add(op.group)
         return answer
 
-    def _skip_deleted(self, queue_id: QueueId, now: Now) -> None:
+    def _skip_trimmed_records(self, queue_id: QueueId, now: Now) -> None:
         """Close the records that a trim removed while they were in flight or delayed, and that have come back since."""
         group = self.groups[queue_id]
-        if group.floor < self.log_start and command_handlers.skip(group, self.log_start, now):
+        if group.ack_floor < self.log_start and command_handlers.skip_trimmed_records(group, self.log_start, now):
             self._changed.add(queue_id)
 
-    def _nearest_start(self, offset: Offset, settings: QueueSettings, bounds: Bounds) -> Offset:
+    def _nearest_start(self, offset: Offset, settings: QueueSettings, bounds: LogBounds) -> Offset:
         """Return the offset that is nearest to `offset` among those at which a group can start."""
         return max(self.log_start if settings.is_share else bounds.log_start, min(offset, bounds.committed))
 
-    def _apply_to(self, group: QueueGroup, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
+    def _apply_to_group(self, group: QueueGroup, op: QueueOp, now: Now, bounds: LogBounds) -> QueueAnswer:
         match op:
             case commands.Grant():
                 return command_handlers.grant(group, op, now)
             case Settle():
                 return command_handlers.settle(group, op, now)
-            case commands.Reserve():
+            case commands.AckInTransaction():
                 return command_handlers.reserve(group, op, now)
             case commands.Enqueue():
                 return command_handlers.enqueue(group, op, bounds.committed, now)
             case commands.Extend():
                 return command_handlers.extend(group, op, now)
-            case commands.Retime():
+            case commands.ChangeLeaseDeadline():
                 return command_handlers.change_lease_deadline(group, op, now)
             case commands.Configure():
                 if command_handlers.needs_reindex(group, op):
-                    self._reindexing[op.group] = group.reindex_aside(now)
+                    self._reindex_steps_by_group[op.group] = group.reindex_and_swap(now)
                 return command_handlers.configure(group, op)
             case commands.Redrive():
                 return command_handlers.redrive(group, op, now)
-            case commands.Routed():
-                return command_handlers.mark_routed(group, op)
-            case commands.Cancel():
+            case commands.MarkDeadLettersRouted():
+                return command_handlers.mark_dead_letters_routed(group, op)
+            case commands.CancelScheduled():
                 return command_handlers.cancel(group, op, now)
             case commands.Seek():
                 return self._seek(op, group, bounds)
@@ -537,7 +543,7 @@ class Queues:
                 return command_handlers.drop(group, op, now)
             case commands.Sweep():
                 return command_handlers.sweep(group, op, bounds.committed, now)
-            case commands.Align():
+            case commands.AlignWithMirrorSource():
                 return alignment.align(group, op, *bounds, now)
             case commands.Resume():
                 group.breaker = Breaker()
@@ -545,7 +551,7 @@ class Queues:
             case _:
                 raise AssertionError(f"this operation does not apply to a queue group: {op}")
 
-    def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
+    def _remove_group(self, queue_id: QueueId, group: QueueGroup) -> None:
         self._removed_groups.append((queue_id, group, self.paged_below))
         if self.paged_below:
             self.has_orphans = bool(self.held.offsets)
@@ -554,9 +560,9 @@ class Queues:
         self._changed.discard(queue_id)
         del self.groups[queue_id]
 
-    def _seek(self, op: commands.Seek, group: QueueGroup, bounds: Bounds) -> QueueAnswer:
+    def _seek(self, op: commands.Seek, group: QueueGroup, bounds: LogBounds) -> QueueAnswer:
         offset = self._nearest_start(op.offset, group.settings, bounds)
-        self._remove(op.group, group)
+        self._remove_group(op.group, group)
         recreated = QueueGroup(group.settings, offset, self.held)
         recreated.next_lease = group.next_lease
         recreated.counters = group.counters
@@ -566,51 +572,51 @@ class Queues:
         recreated.dispatch.cursor = group.dispatch.cursor
         recreated.processed.total = group.processed.total
         self.groups[op.group] = recreated
-        return commands.Sought(offset)
+        return commands.SeekResult(offset)
 
-    def _hold_record(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
-        if op.offset < bounds.log_start or op.offset in self.held or not self._is_open(op.offset):
+    def _hold_record(self, op: commands.HoldRecordCopy, bounds: LogBounds) -> QueueAnswer:
+        if op.offset < bounds.log_start or op.offset in self.held or not self._is_unfinished_in_any_group(op.offset):
             return Rejected(RejectReason.NOT_NEEDED)
         self.held.put(op.offset, op.record)
         return DONE
 
-    def _free(self) -> None:
+    def _free_unneeded_held_records(self) -> None:
         """Delete the copies of records held outside the log once no queue group needs them."""
         if not self.held.closed:
             return
         for offset in sorted(self.held.closed):
-            if offset in self.held and not self._is_open(offset):
+            if offset in self.held and not self._is_unfinished_in_any_group(offset):
                 self.held.free(offset)
         self.held.closed.clear()
 
-    def _free_orphans(self) -> None:
-        orphans = list(islice(self._orphans(), ORPHANS_MAX + 1))
+    def _free_orphaned_held_records(self) -> None:
+        orphans = list(islice(self._orphaned_held_offsets(), ORPHANS_MAX + 1))
         for offset in orphans[:ORPHANS_MAX]:
             self.held.free(offset)
         self.has_orphans = len(orphans) > ORPHANS_MAX
 
-    def _orphans(self) -> Iterator[int]:
+    def _orphaned_held_offsets(self) -> Iterator[int]:
         for number in self.held.offsets.pages():
             bits = self.held.offsets.page(number)
             for group in self.groups.values():
                 bits &= ~group.open.page(number)
             yield from offsets_in_page(number, bits)
 
-    def _is_open(self, offset: int) -> bool:
+    def _is_unfinished_in_any_group(self, offset: int) -> bool:
         return any(offset in group.open for group in self.groups.values())
 
-    def _open_in_log(self, below: Offset) -> Iterator[Offset]:
+    def _unfinished_unheld_offsets(self, below: Offset) -> Iterator[Offset]:
         offsets = merge(*(group.open.without(self.held.offsets) for group in self.retaining_groups().values()))
-        return (Offset(offset) for offset, _ in groupby(self._in_log(offsets, below)))
+        return (Offset(offset) for offset, _ in groupby(self._holdable_offsets(offsets, below)))
 
-    def _first_in_log(self, offsets: Iterable[int], below: int, most: int) -> Iterator[int]:
-        return islice((offset for offset in self._in_log(offsets, below) if offset not in self.held), most)
+    def _first_unheld_offsets(self, offsets: Iterable[int], below: int, most: int) -> Iterator[int]:
+        return islice((offset for offset in self._holdable_offsets(offsets, below) if offset not in self.held), most)
 
-    def _in_log(self, offsets: Iterable[int], below: int) -> Iterator[int]:
+    def _holdable_offsets(self, offsets: Iterable[int], below: int) -> Iterator[int]:
         """Limit ascending offsets to those before `below` that can be held. A share group may have earlier ones."""
         return takewhile(below.__gt__, dropwhile(self.whole_from.__gt__, offsets))
 
-    def _first_idle(self, group: QueueGroup) -> int:
+    def _first_idle_offset(self, group: QueueGroup) -> int:
         """Return the lowest offset that a queue group must still read from the log to deliver it. Delayed, in-flight
         and dead-lettered records do not count, nor do records with a copy outside the log. If no record counts, return
         the next offset to enqueue.

@@ -61,7 +61,7 @@ class Chain:
                 states[group][number] = frame
         self.states |= states
 
-    async def check_present(self, new_packs: Mapping[str, int]) -> None:
+    async def check_objects_exist(self, new_packs: Mapping[str, int]) -> None:
         """Raise DamagedBackup if an object of the chain, or one of `new_packs`, has been removed or truncated.
 
         A lifecycle rule may have done that, or the expiry of another process. A long chain is listed only each time
@@ -88,7 +88,7 @@ class Chain:
 
 
 @dataclass(slots=True)
-class Contents:
+class RestorePointContents:
     """All that the manifests say about one restore point."""
 
     chain: Chain
@@ -96,7 +96,7 @@ class Contents:
     logs: dict[int, list[StoredBlock]]
     """The blocks of each group's compacted segment and log, in order."""
 
-    async def read_back(self) -> None:
+    async def verify_blocks(self) -> None:
         """Read all blocks of the restore point, and verify their checksums. Raises DamagedBackup."""
         blocks = [
             block
@@ -128,10 +128,10 @@ class Contents:
         )
 
 
-async def read_contents(objects: ChainObjects, point: Point) -> Contents:
+async def read_contents(objects: ChainObjects, point: Point) -> RestorePointContents:
     """Read the manifests of `point` and its ancestors. Raises DamagedBackup, NoBackup and ObjectStoreError."""
-    lineage = await _lineage(objects, point)
-    contents = Contents(Chain(objects), lineage[-1][1], {})
+    lineage = await _point_with_ancestors(objects, point)
+    contents = RestorePointContents(Chain(objects), lineage[-1][1], {})
     for ancestor, manifest, size in lineage:
         contents.chain.apply(ancestor, manifest, size)
         for record in manifest.changed:
@@ -141,7 +141,7 @@ async def read_contents(objects: ChainObjects, point: Point) -> Contents:
     return contents
 
 
-async def _lineage(objects: ChainObjects, point: Point) -> list[tuple[Point, RestorePoint, int]]:
+async def _point_with_ancestors(objects: ChainObjects, point: Point) -> list[tuple[Point, RestorePoint, int]]:
     """Return `point` and its ancestors, oldest first. The listing only serves to read their manifests in parallel."""
     lineage = [(point, *await objects.manifest(point.key))]
     earlier = [

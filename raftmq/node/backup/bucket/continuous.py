@@ -14,7 +14,7 @@ from raftmq.errors import PreconditionFailed, RaftmqError
 from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.chain import Chain, read_contents
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
-from raftmq.node.backup.bucket.expiry import Expiry
+from raftmq.node.backup.bucket.expiry import ChainExpiry
 from raftmq.node.backup.bucket.history import continues_chain
 from raftmq.node.backup.bucket.layout import CLOCK_STEP_MS, Point
 from raftmq.node.backup.bucket.objects import ChainObjects, list_points, with_retries
@@ -73,13 +73,13 @@ class ContinuousBackup:
     _compared: str = field(default="", init=False)
     """The key of the last restore point of another process that was compared with the cluster."""
     _failed_at: dict[GroupId, LogIndex] = field(default_factory=dict, init=False)
-    _expiry: Expiry = field(init=False)
+    _expiry: ChainExpiry = field(init=False)
     _writing: list[str] = field(default_factory=list, init=False)
     """The chains to which a restore point is being added."""
     _has_point: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     def __post_init__(self) -> None:
-        self._expiry = Expiry(self.store, self.key, self._count_problem)
+        self._expiry = ChainExpiry(self.store, self.key, self._report_failure)
 
     @property
     def has_found_damage(self) -> bool:
@@ -89,7 +89,7 @@ class ContinuousBackup:
     async def take_restore_point(self) -> NewRestorePoint:
         """Take one restore point. Raises RaftmqError, ObjectStoreError, DamagedBackup and NoBackup."""
         chain = await self._current_chain()
-        return await self._extend(None if self._is_due(chain) else chain)
+        return await self._extend_or_restart_chain(None if self._is_full_backup_due(chain) else chain)
 
     async def expire(self) -> None:
         """Delete the chains that `keep_ms` does not need. Raises ObjectStoreError."""
@@ -108,11 +108,13 @@ class ContinuousBackup:
 
         async def extend() -> None:
             chain = await self._current_chain()
-            await self._extend(chain, AT_ONCE // 2 if chain is not None and self._is_due(chain) else AT_ONCE)
+            await self._extend_or_restart_chain(
+                chain, AT_ONCE // 2 if chain is not None and self._is_full_backup_due(chain) else AT_ONCE
+            )
 
         async def renew() -> None:
             chain = None if self.needs_new_chain else self._chain
-            if chain is not None and self._is_due(chain) and await continues_chain(self.source, chain):
+            if chain is not None and self._is_full_backup_due(chain) and await continues_chain(self.source, chain):
                 await self._add_point(None, AT_ONCE // 2)
 
         async def expire() -> None:
@@ -144,14 +146,14 @@ class ContinuousBackup:
             except PreconditionFailed:
                 raise
             except (RaftmqError, ObjectStoreError, DamagedBackup) as error:
-                self._count_problem(f"{failure}: {error}")
+                self._report_failure(f"{failure}: {error}")
                 due, retry_s = min(due, now() + retry_s), min(2 * retry_s, every_ms / 1000)
             await asyncio.sleep(max(0, due - now()))
 
-    def _is_due(self, chain: Chain | None) -> bool:
-        return chain is None or self.now_ms() - layout.time_of(chain.objects.chain) >= self.full_every_ms
+    def _is_full_backup_due(self, chain: Chain | None) -> bool:
+        return chain is None or self.now_ms() - layout.timestamp_in_name(chain.objects.chain) >= self.full_every_ms
 
-    def _count_problem(self, problem: str) -> None:
+    def _report_failure(self, problem: str) -> None:
         self.failures += 1
         self.on_problem(problem)
 
@@ -163,16 +165,16 @@ class ContinuousBackup:
     async def _current_chain(self) -> Chain | None:
         """Return the chain to which a restore point can be added, if there is one."""
         if not self._history:
-            await self._resume()
+            await self._resume_history()
         elif self._chain is not None and not await continues_chain(self.source, self._chain):
-            await self._resume(leaving=self._history)
+            await self._resume_history(leaving=self._history)
         if (chain := self._chain) is not None and chain.last is not None:
             folder = layout.history_folder(self._history)
             last = chain.last
             later = [info.key for info in await with_retries(lambda: self.store.list(folder, last.key))]
-            if not await self._continues_others(layout.points_in(later)):
-                await self._resume(leaving=self._history)
-            elif layout.damage_key(last.chain) in later:
+            if not await self._is_from_same_cluster(layout.points_in(later)):
+                await self._resume_history(leaving=self._history)
+            elif layout.damage_marker_key(last.chain) in later:
                 self._end_chain(chain, "the last one was found to be damaged")
             # Ids must increase within a chain, so it cannot continue after the clock was set back.
             elif self.now_ms() < last.began_ms - CLOCK_STEP_MS:
@@ -180,7 +182,7 @@ class ContinuousBackup:
                 self.last_complete_ms = None
         return None if self.needs_new_chain else self._chain
 
-    async def _continues_others(self, points: Sequence[Point]) -> bool:
+    async def _is_from_same_cluster(self, points: Sequence[Point]) -> bool:
         """Return False if the newest of these restore points, which another process has added, is another cluster's."""
         if points and (point := points[-1]).key != self._compared:
             try:
@@ -195,7 +197,7 @@ class ContinuousBackup:
             self._compared = point.key
         return True
 
-    async def _resume(self, leaving: str = "") -> None:
+    async def _resume_history(self, leaving: str = "") -> None:
         """Find the history that the cluster continues and its newest chain, or begin a history.
 
         If none is known to continue, the newest unreadable history gets a new chain, as it must after a change of key.
@@ -210,14 +212,14 @@ class ContinuousBackup:
         chain = None
         unreadable = []
         for last in sorted(newest.values(), key=lambda point: point.id, reverse=True):
-            if (loaded_chain := await self._load(last)) is None:
+            if (loaded_chain := await self._load_chain(last)) is None:
                 unreadable.append(last.history)
             elif await continues_chain(self.source, loaded_chain):
                 history = last.history
                 chain = loaded_chain
                 break
         else:
-            history = unreadable[0] if unreadable else layout.new_history(self.cluster_id, taken)
+            history = unreadable[0] if unreadable else layout.new_history_name(self.cluster_id, taken)
         self._history, self._chain, self.histories = history, chain, len({*taken, history})
         complete = (point.began_ms for point in points if point.is_complete and point.history == history)
         self.last_complete_ms = max(complete, default=None)
@@ -228,7 +230,7 @@ class ContinuousBackup:
                 "nothing of the other, and needs --point to be restored. Give each cluster a prefix of its own"
             )
 
-    async def _load(self, last: Point) -> Chain | None:
+    async def _load_chain(self, last: Point) -> Chain | None:
         """Read the chain that ends with `last`. Return None if it cannot be read."""
         try:
             chain = (await read_contents(ChainObjects(self.store, last.chain, self.key), last)).chain
@@ -241,7 +243,7 @@ class ContinuousBackup:
             return None
         return chain
 
-    async def _extend(self, chain: Chain | None, at_once: int = AT_ONCE) -> NewRestorePoint:
+    async def _extend_or_restart_chain(self, chain: Chain | None, at_once: int = AT_ONCE) -> NewRestorePoint:
         """Add a restore point to `chain`, or start a new chain if there is none or it turns out to be damaged."""
         if chain is not None:
             try:
@@ -256,7 +258,7 @@ class ContinuousBackup:
         The caller must not wait between choosing `chain` and this call, which protects it from expiry.
         """
         earliest_ms = chain.last.began_ms + 1 if chain and chain.last else 0
-        point_id = layout.new_id(max(self.now_ms(), earliest_ms), self.rng)
+        point_id = layout.new_point_id(max(self.now_ms(), earliest_ms), self.rng)
         if chain is None:
             chain = Chain(ChainObjects(self.store, f"{layout.history_folder(self._history)}/{point_id}", self.key))
         writer = PointWriter(chain, point_id, self.pack_bytes, self._chain)

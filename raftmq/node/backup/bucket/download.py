@@ -23,7 +23,7 @@ from raftmq.node.object_store.interface import ObjectStore
 
 
 @dataclass(slots=True)
-class _File:
+class _DownloadedGroupFile:
     record: StoredGroup
     parts: PartFile
     last_index: int
@@ -73,10 +73,12 @@ async def download(
     await chain.load_states(record.group for record in records)
 
     file_format.begin(directory)
-    files: dict[int, _File] = {}
-    blocks: list[tuple[StoredBlock, _File]] = []
+    files: dict[int, _DownloadedGroupFile] = {}
+    blocks: list[tuple[StoredBlock, _DownloadedGroupFile]] = []
     for record in records:
-        file = files[record.group] = _File(record, PartFile(directory, GroupId(record.group)), record.last_index)
+        file = files[record.group] = _DownloadedGroupFile(
+            record, PartFile(directory, GroupId(record.group)), record.last_index
+        )
         for frame in chain.states.pop(record.group):
             file.add(decode_block(frame))
         blocks += [
@@ -88,7 +90,7 @@ async def download(
             raise DamagedBackup(f"{store.url}/{point.key} has log entries of an unknown Raft group")
         if tail.group in files:
             parts = PartFile(directory, GroupId(tail.group), is_tail=True)
-            tails.append(_File(chain.groups[tail.group], parts, tail.last_index))
+            tails.append(_DownloadedGroupFile(chain.groups[tail.group], parts, tail.last_index))
             blocks += [(block, tails[-1]) for block in tail.log]
 
     if (needed := sum(block.length for block, _ in blocks)) > (free := shutil.disk_usage(directory).free):

@@ -75,14 +75,14 @@ class ChainCodec:
         self._key_id = _NO_KEY if key is None else key.id
         self._cipher = None if key is None else AESGCM(key.derive(chain))
 
-    def seal(self, frame: bytes, name: str) -> bytes:
+    def encrypt(self, frame: bytes, name: str) -> bytes:
         """Return a frame as it is stored in the object `name`."""
         if self._cipher is None:
             return frame
         nonce = os.urandom(_NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, frame, name.encode())
 
-    def unseal(self, data: bytes, name: str) -> bytes:
+    def decrypt(self, data: bytes, name: str) -> bytes:
         if self._cipher is None:
             return data
         try:
@@ -92,7 +92,7 @@ class ChainCodec:
 
     def encode_manifest(self, manifest: RestorePoint, name: str) -> bytes:
         frame = zstandard.compress(manifest.SerializeToString(deterministic=True))
-        body = _HEADER.pack(_MAGIC, FORMAT, self._key_id) + self.seal(frame, name)
+        body = _HEADER.pack(_MAGIC, FORMAT, self._key_id) + self.encrypt(frame, name)
         return body + digest_of(body)
 
     def decode_manifest(self, data: bytes, name: str) -> RestorePoint:
@@ -109,7 +109,7 @@ class ChainCodec:
             problem = "pass it with --key-file" if self._cipher is None else f"the key file has {self._key_id.hex()}"
             raise WrongKey(f"the restore point is encrypted with the key whose id is {key_id.hex()}: {problem}")
         try:
-            return RestorePoint.FromString(_decompress_frame(self.unseal(body[_HEADER.size :], name)))
+            return RestorePoint.FromString(_decompress_frame(self.decrypt(body[_HEADER.size :], name)))
         except DecodeError as error:
             raise DamagedBackup(f"it cannot be decoded: {error}") from error
 

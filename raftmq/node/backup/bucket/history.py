@@ -22,7 +22,7 @@ async def continues_chain(source: BackupSource, chain: Chain) -> bool:
 
     A log that cannot be read now, or that has removed this entry, proves nothing.
     """
-    stored = {group: _last_entry(group, frames) for group, frames in chain.states.items()}
+    stored = {group: _last_index_and_chain_hash(group, frames) for group, frames in chain.states.items()}
     ends: dict[int, tuple[int, bytes]] = {CONTROLLER_GROUP: (await source.log_end(CONTROLLER_GROUP), b"")}
     with suppress(RaftmqError):  # Older nodes lack the method.
         ends |= await source.log_ends([group for group in stored if group != CONTROLLER_GROUP])
@@ -42,7 +42,7 @@ async def continues_chain(source: BackupSource, chain: Chain) -> bool:
     return all(await for_each_limited(sorted(ends.keys() & stored.keys()), has_entry, AT_ONCE // 2))
 
 
-def _last_entry(group: int, state: list[bytes]) -> tuple[int, bytes]:
+def _last_index_and_chain_hash(group: int, state: list[bytes]) -> tuple[int, bytes]:
     """Return the index and the running checksum at which a stored state ends. That of the metadata includes its log."""
     part = decode_block(state[-1 if group == CONTROLLER_GROUP else 0])
     if isinstance(part, SnapshotHead):

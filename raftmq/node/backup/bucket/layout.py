@@ -73,7 +73,7 @@ class Point:
     @property
     def began_ms(self) -> int:
         """It contains everything that was acknowledged before this time."""
-        return time_of(self.id)
+        return timestamp_in_name(self.id)
 
     @property
     def ended_ms(self) -> int:
@@ -81,11 +81,11 @@ class Point:
         return self.began_ms + self.duration_ms
 
 
-def new_id(now_ms: int, rng: Random) -> str:
+def new_point_id(now_ms: int, rng: Random) -> str:
     return f"{_EPOCH + now_ms * _MILLISECOND:%Y%m%dT%H%M%S}.{now_ms % 1000:03}Z-{rng.getrandbits(32):08x}"
 
 
-def time_of(name: str) -> int:
+def timestamp_in_name(name: str) -> int:
     """Return the time in the id of a restore point, or in the folder of a chain. Raises ValueError."""
     return (datetime.fromisoformat(name.rpartition("/")[2].partition("-")[0]) - _EPOCH) // _MILLISECOND
 
@@ -94,12 +94,12 @@ def history_folder(history: str) -> str:
     return f"{CHAINS}/{history}"
 
 
-def new_history(cluster_id: str, taken: Collection[str]) -> str:
+def new_history_name(cluster_id: str, taken: Collection[str]) -> str:
     names = (cluster_id if number == 1 else f"{cluster_id}_{number}" for number in count(1))
     return next(name for name in names if name not in taken)
 
 
-def damage_key(chain: str) -> str:
+def damage_marker_key(chain: str) -> str:
     """Return the key that marks a chain as damaged. It sorts after the chain's manifests."""
     return f"{chain}/points/damaged"
 
@@ -116,7 +116,7 @@ def pack_key(chain: str, name: str) -> str:
 def chain_of_pack(key: str) -> str | None:
     """Return the folder of a pack's chain, or None if `key` is not that of a pack."""
     match = _PACK.fullmatch(key)
-    return match[1] if match and _has_time(match[2]) else None
+    return match[1] if match and _has_valid_timestamp(match[2]) else None
 
 
 def points_in(keys: Iterable[str]) -> list[Point]:
@@ -124,12 +124,12 @@ def points_in(keys: Iterable[str]) -> list[Point]:
     points = (
         Point(match[1], match[3], int(match[4]), not match[5])
         for match in map(_POINT.fullmatch, keys)
-        if match and _has_time(match[2]) and _has_time(match[3])
+        if match and _has_valid_timestamp(match[2]) and _has_valid_timestamp(match[3])
     )
     return sorted(points, key=lambda point: point.id)
 
 
-def choose(
+def choose_restore_point(
     points: Sequence[Point], at_ms: int | None = None, point_id: str | None = None, now_ms: int | None = None
 ) -> Point:
     """Return the point with `point_id`, or else the newest one that had ended by `at_ms`. `points` is oldest first.
@@ -169,8 +169,8 @@ def format_end_time(ended_ms: int) -> str:
     return f"{_EPOCH + timedelta(seconds=-(-ended_ms // 1000)):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _has_time(name: str) -> bool:
+def _has_valid_timestamp(name: str) -> bool:
     try:
-        return 0 <= time_of(name) < 2**47
+        return 0 <= timestamp_in_name(name) < 2**47
     except ValueError:
         return False

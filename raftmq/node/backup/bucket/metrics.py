@@ -16,7 +16,7 @@ from raftmq.node.backup.bucket.continuous import ContinuousBackup
 class BackupMetrics(Collector):
     def __init__(self, backup: ContinuousBackup, every_ms: int) -> None:
         self._backup = backup
-        self._every_ms = every_ms
+        self._backup_interval_ms = every_ms
 
     def collect(self) -> Iterator[Metric]:
         last_ms = self._backup.last_complete_ms
@@ -26,7 +26,9 @@ class BackupMetrics(Collector):
             math.inf if last_ms is None else (self._backup.now_ms() - last_ms) / 1000,
         )
         yield GaugeMetricFamily(
-            "raftmq_backup_interval_seconds", "The configured time between restore points.", self._every_ms / 1000
+            "raftmq_backup_interval_seconds",
+            "The configured time between restore points.",
+            self._backup_interval_ms / 1000,
         )
         yield GaugeMetricFamily(
             "raftmq_backup_histories", "Histories in the bucket that have this cluster's id.", self._backup.histories

@@ -90,7 +90,7 @@ class ChainObjects:
 
     async def mark_damaged(self) -> None:
         """Keep backups from extending the chain, and from deleting older chains in its favour."""
-        await self.put(layout.damage_key(self.chain), b"damaged")
+        await self.put(layout.damage_marker_key(self.chain), b"damaged")
 
     async def manifest(self, key: str) -> tuple[RestorePoint, int]:
         """Return a manifest and its stored size. Also raises NoBackup."""
@@ -107,7 +107,7 @@ class ChainObjects:
                 layout.pack_key(self.chain, pack),
                 start,
                 length,
-                lambda data: [(at, self._frame(blocks[at], data, start)) for at in run],
+                lambda data: [(at, self._extract_frame(blocks[at], data, start)) for at in run],
             )
 
         async with aclosing(map_pipelined(_group_into_ranges(blocks), read)) as runs:
@@ -115,8 +115,8 @@ class ChainObjects:
                 for frame in frames:
                     yield frame
 
-    def _frame(self, block: StoredBlock, data: bytes, start: int) -> bytes:
-        frame = self.codec.unseal(data[block.offset - start : block.offset - start + block.length], block.pack)
+    def _extract_frame(self, block: StoredBlock, data: bytes, start: int) -> bytes:
+        frame = self.codec.decrypt(data[block.offset - start : block.offset - start + block.length], block.pack)
         if digest_of(frame) != block.digest:
             raise DamagedBackup(f"the block at byte {block.offset} fails its checksum")
         return frame

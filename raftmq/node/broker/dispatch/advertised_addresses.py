@@ -19,7 +19,7 @@ AddressOf = Callable[[NodeId], Address | None]
 Serve = Callable[[bytes, Context], Awaitable[bytes]]
 
 
-def with_addresses(method: AnyMethod, serve: Serve, address_of: AddressOf) -> Serve:
+def with_listener_addresses(method: AnyMethod, serve: Serve, address_of: AddressOf) -> Serve:
     """Wrap the handler `serve` so that its responses give each node's address on the listener that the client used. A
     node without that listener keeps its default address. Methods that list no nodes are not wrapped.
     """

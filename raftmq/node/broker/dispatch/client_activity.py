@@ -75,7 +75,7 @@ class ConsumedSource(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Use:
+class _SourceUsage:
     last_s: float
     in_flight: int = 0
 
@@ -97,10 +97,10 @@ class ClientActivity:
         self.published_per_s = self.delivered_per_s = 0.0
         self.now = asyncio.get_running_loop().time
         self.connected_s = self.now()
-        self._sampled = (self.connected_s, 0, 0)
-        self._sources: dict[ConsumedSource, _Use] = {}
-        self._fetching: Sequence[ConsumedSource] = ()
-        self._extended_s = 0.0
+        self._last_rate_sample = (self.connected_s, 0, 0)
+        self._consumed_sources: dict[ConsumedSource, _SourceUsage] = {}
+        self._in_flight_fetch_sources: Sequence[ConsumedSource] = ()
+        self._last_lease_extension_s = 0.0
         """When a lease was last extended. That keeps all workers of the connection from being forgotten."""
 
     @property
@@ -137,15 +137,15 @@ class ClientActivity:
             self.published += request.batch.header.count or len(request.records)
             return None
         if kind is queue_pb2.ExtendRequest:
-            self._extended_s = self.now()
+            self._last_lease_extension_s = self.now()
             return None
-        source = _source(request)
+        source = _consumed_source_of(request)
         if source is None or len(source.topic) + len(source.group) + len(source.worker or "") > _NAMES_MAX:
             return None
-        if (use := self._sources.get(source)) is None:
-            if len(self._sources) >= SOURCES_MAX:
+        if (use := self._consumed_sources.get(source)) is None:
+            if len(self._consumed_sources) >= SOURCES_MAX:
                 return None
-            use = self._sources[source] = _Use(0.0)
+            use = self._consumed_sources[source] = _SourceUsage(0.0)
         use.in_flight += 1
         return source
 
@@ -154,15 +154,15 @@ class ClientActivity:
         if it has no other request in flight and has never had a successful response.
         """
         if source is not None:
-            use = self._sources[source]
+            use = self._consumed_sources[source]
             use.in_flight -= 1
             if not use.in_flight and not use.last_s:
-                del self._sources[source]
+                del self._consumed_sources[source]
 
     def note_response(self, source: ConsumedSource | None, response: Any) -> None:
         """Count a successful response, or one message of a stream, in the connection's statistics."""
         if source is not None:
-            self._sources[source].last_s = self.now()
+            self._consumed_sources[source].last_s = self.now()
         kind = type(response)
         if kind is broker_pb2.FetchResponse:
             self.delivered += len(response.records) + sum(batch.header.count for batch in response.batches)
@@ -172,50 +172,50 @@ class ClientActivity:
             self.delivered += len(response.messages.messages)
         elif kind is groups_pb2.PollResponse and (response.records or response.batches):
             self.delivered += len(response.records) + sum(batch.header.count for batch in response.batches)
-            if source is not None and len(self._sources) < SOURCES_MAX:
+            if source is not None and len(self._consumed_sources) < SOURCES_MAX:
                 read = source._replace(topic=response.next.topic, partition=response.next.partition)
-                self._sources.setdefault(read, _Use(0.0)).last_s = self.now()
+                self._consumed_sources.setdefault(read, _SourceUsage(0.0)).last_s = self.now()
 
     def begin_fetch(self, sources: Sequence[ConsumedSource]) -> None:
         """Record that a request for many partitions is in flight until ``end_fetch``. The client must be allowed to
         read them, and only one such request may be in flight.
         """
-        self._fetching = sources
+        self._in_flight_fetch_sources = sources
 
     def end_fetch(self, delivered: int) -> None:
-        self._note_fetching(self.now())
-        self._fetching = ()
+        self._touch_fetch_sources(self.now())
+        self._in_flight_fetch_sources = ()
         self.delivered += delivered
 
-    def _note_fetching(self, now: float) -> None:
-        sources = self._sources
-        for source in self._fetching:
+    def _touch_fetch_sources(self, now: float) -> None:
+        sources = self._consumed_sources
+        for source in self._in_flight_fetch_sources:
             if (use := sources.get(source)) is not None:
                 use.last_s = now
             elif len(sources) < SOURCES_MAX:
-                sources[source] = _Use(now)
+                sources[source] = _SourceUsage(now)
 
     # -- reporting ---------------------------------------------------------------------------------------------------
 
     def sample(self) -> None:
         """Update the connection's message rates, and forget the topics and queues that it no longer reads."""
         now = self.now()
-        self._note_fetching(now)
-        then, published, delivered = self._sampled
-        self._sampled, seconds = (now, self.published, self.delivered), max(1.0, now - then)
+        self._touch_fetch_sources(now)
+        then, published, delivered = self._last_rate_sample
+        self._last_rate_sample, seconds = (now, self.published, self.delivered), max(1.0, now - then)
         self.published_per_s = (self.published - published) / seconds
         self.delivered_per_s = (self.delivered - delivered) / seconds
-        self._sources = {
+        self._consumed_sources = {
             source: use
-            for source, use in self._sources.items()
+            for source, use in self._consumed_sources.items()
             if use.in_flight
             or now - use.last_s < ACTIVE_S
-            or (source.worker is not None and now - max(use.last_s, self._extended_s) < WORKER_KEPT_S)
+            or (source.worker is not None and now - max(use.last_s, self._last_lease_extension_s) < WORKER_KEPT_S)
         }
 
     @property
-    def has_sources(self) -> bool:
-        return bool(self._sources or self._fetching)
+    def is_consuming(self) -> bool:
+        return bool(self._consumed_sources or self._in_flight_fetch_sources)
 
     def channels(self) -> Iterator[ChannelState]:
         """Yield the connection's channels. Only AMQP has any."""
@@ -226,9 +226,9 @@ class ClientActivity:
         workers.
         """
         now = self.now()
-        self._note_fetching(now)
+        self._touch_fetch_sources(now)
         states: dict[tuple[str, str, str | None], ConsumerState] = {}
-        for (topic, group, worker, partition), use in self._sources.items():
+        for (topic, group, worker, partition), use in self._consumed_sources.items():
             idle_s = 0.0 if use.in_flight else now - use.last_s
             state = ConsumerState(topic, group, worker or "", worker is not None, idle_s=idle_s)
             state = states.setdefault((topic, group, worker), state)
@@ -238,7 +238,7 @@ class ClientActivity:
         return (state for state in states.values() if state.topic)
 
 
-def _source(request: Any) -> ConsumedSource | None:
+def _consumed_source_of(request: Any) -> ConsumedSource | None:
     kind = type(request)
     if kind is queue_pb2.WorkRequest or kind is broker_pb2.SubscribeRequest:
         if not request.HasField("subscription"):

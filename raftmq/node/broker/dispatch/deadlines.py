@@ -18,7 +18,7 @@ CALL_MAX_MS = 300_000
 """Maximum duration of a call, regardless of its deadline. It also applies to calls without a deadline."""
 
 
-def answer_within_ms(remaining_ms: float | None) -> int:
+def time_budget_ms(remaining_ms: float | None) -> int:
     """Return the time budget of a call in milliseconds: the time until the caller's deadline, minus a safety margin of
     50 ms or 10 %, whichever is larger.
 
@@ -88,18 +88,18 @@ class LeaderRetry:
     def __init__(self, context: CallContext, rng: Random) -> None:
         self._context = context
         self._rng = rng
-        self._first: int | None = None
+        self._remaining_ms_at_first_failure: int | None = None
 
-    async def wait_after(self, error: RaftmqError, limit_ms: int = LEADER_WAIT_MS) -> None:
+    async def back_off_or_raise(self, error: RaftmqError, limit_ms: int = LEADER_WAIT_MS) -> None:
         """Sleep before retrying a call.
 
         If too little time is left before its deadline or within `limit_ms`, raise `error` in the form that clients see.
         """
         remaining = self._context.remaining_ms
         pause = self._rng.uniform(*PAUSE_MS)
-        if self._first is None:
-            self._first = remaining
-        spent = self._first - remaining
+        if self._remaining_ms_at_first_failure is None:
+            self._remaining_ms_at_first_failure = remaining
+        spent = self._remaining_ms_at_first_failure - remaining
         if pause > min(limit_ms - spent, remaining - RESERVE_MS):
             if isinstance(error, NotLeader):  # NOT_LEADER is only for callers that disabled forwarding
                 raise NoLeader(f"no leader answered in time: {error.message}", metadata=error.metadata)

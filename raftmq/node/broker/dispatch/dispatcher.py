@@ -15,7 +15,7 @@ from typing import Any, cast
 from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
-from raftmq.common.aligned_timers import next_turn
+from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.permissions import Sees, allow_everything
 from raftmq.common.auth.principals import Caller
@@ -39,24 +39,24 @@ from raftmq.errors import (
 from raftmq.node.broker.dispatch.checked_append import BeginAppend, CheckedAppend
 from raftmq.node.broker.dispatch.client_activity import DELIVERING, ClientActivity
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
-from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
+from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, time_budget_ms
 from raftmq.node.broker.dispatch.fan_out import fan_out
 from raftmq.node.broker.dispatch.forwarded_responses import ForwardedResponses
 from raftmq.node.broker.dispatch.method_table import (
-    AtNode,
     FanOut,
+    LeaderTarget,
     MethodHandler,
+    NodeTarget,
     Respond,
     Responders,
     StreamHandler,
     SubRequest,
-    Target,
     build_table,
 )
 from raftmq.node.broker.dispatch.routing import Forwarder, may_route_again, route
 from raftmq.node.broker.dispatch.streaming_rpc import Send, Stream
 from raftmq.node.broker.security.authentication_policy import Admission
-from raftmq.node.broker.security.quotas import Allowance, Quotas
+from raftmq.node.broker.security.quotas import Quotas, StreamAllowance
 from raftmq.node.broker.security.redaction import with_redaction
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import Readers
@@ -97,9 +97,9 @@ class CallDispatcher:
         self._local_partitions = local_partitions
         self._controller = controller
         self._forwarder = forwarder
-        self._forwarded = ForwardedResponses(local_partitions.budget)
+        self._forwarded_responses = ForwardedResponses(local_partitions.budget)
         self._rng = rng
-        self.admit_by(admission)
+        self.set_admission_policy(admission)
         self.authenticator = authenticator
         self.quotas = Quotas(controller, time.monotonic)
         self.readers = Readers()
@@ -120,7 +120,7 @@ class CallDispatcher:
         """Install the handlers, once, before serving. They are set late because some of them call this dispatcher."""
         self.methods, self.streams = build_table(entries)
 
-    def append_with(self, begin: BeginAppend) -> None:
+    def set_append_handler(self, begin: BeginAppend) -> None:
         """Install the handler behind ``begin_append``, before serving."""
         self._begin_append = begin
 
@@ -146,7 +146,7 @@ class CallDispatcher:
             raise Unimplemented(f"this node has no method {name[:100]}")
         method = entry.method
         request = parse_request(method.request, data)
-        context = CallContext.for_new_call(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
+        context = CallContext.for_new_call(time_budget_ms(remaining_ms), caller, forwarded=forwarded)
         if context.remaining_ms == 0:
             raise DeadlineExceeded(
                 "the call's deadline had already passed when it arrived", outcome=Outcome.NOT_APPLIED
@@ -169,9 +169,9 @@ class CallDispatcher:
         responders = await self.target(method, request, context)
         if on_routed is not None:
             on_routed()
-        return await self._answer(method, request, data, responders, context)
+        return await self._handle_or_forward(method, request, data, responders, context)
 
-    async def _answer(
+    async def _handle_or_forward(
         self,
         method: AnyMethod,
         request: Message,
@@ -185,8 +185,8 @@ class CallDispatcher:
         """
         while True:
             if responders is None:
-                return await self._handle(method, request, context)
-            if isinstance(responders, AtNode):
+                return await self._handle_locally(method, request, context)
+            if isinstance(responders, NodeTarget):
                 if context.forwarded:
                     raise Unavailable(
                         f"the request is for node {responders.node}, but it reached node {self._controller.node_id}"
@@ -202,7 +202,7 @@ class CallDispatcher:
                     # error.
                     responders = self.find(method, request, context)
                     data = None
-                    if not isinstance(responders, Target):
+                    if not isinstance(responders, LeaderTarget):
                         continue
                     target = responders
                 return await self._attempt(method, request, data, target, context)
@@ -213,8 +213,8 @@ class CallDispatcher:
                     raise
                 if self.has_lost_quorum(target.group):  # the client may find it through another node
                     raise self._no_leader_error(target.group) from None
-                retry = retry or self.leader_retry(context)
-                await retry.wait_after(error)
+                retry = retry or self.new_leader_retry(context)
+                await retry.back_off_or_raise(error)
                 if target.reroute is not None:
                     responders = target.reroute()
 
@@ -223,21 +223,21 @@ class CallDispatcher:
     ) -> Message:
         async def ask(part: SubRequest) -> Message:
             responders = part.target or await self.target(method, part.request, context)
-            answer = await self._answer(method, part.request, None, responders, context, retry)
+            answer = await self._handle_or_forward(method, part.request, None, responders, context, retry)
             return method.response.FromString(answer) if isinstance(answer, bytes) else answer
 
         merged: Message = await fan_out(plan.requests, ask, plan.merge, plan.until)
         return merged
 
     async def _attempt(
-        self, method: AnyMethod, request: Message, data: bytes | None, target: Target, context: CallContext
+        self, method: AnyMethod, request: Message, data: bytes | None, target: LeaderTarget, context: CallContext
     ) -> Answer:
         """Make one attempt to handle or forward the request, using the currently known leader."""
         if self._replicas.leads(target.group):
-            return await self._handle(method, request, context)
+            return await self._handle_locally(method, request, context)
         if target.any_replica and self._local_partitions.is_in_sync_follower(target.group):
             try:
-                return await self._handle(method, request, context)
+                return await self._handle_locally(method, request, context)
             except (NotReady, NotLeader):
                 pass  # this replica is behind, so try the leader
         node = route(
@@ -253,7 +253,7 @@ class CallDispatcher:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
 
-    async def _as_reader(self, entry: MethodHandler, request: Any, context: CallContext) -> Message:
+    async def _handle_as_topic_reader(self, entry: MethodHandler, request: Any, context: CallContext) -> Message:
         topic = request.topic
         self.readers.note_reader_joined(topic)
         try:
@@ -262,9 +262,13 @@ class CallDispatcher:
             self.readers.note_reader_left(topic)
         return answer
 
-    def _handle(self, method: AnyMethod, request: Message, context: CallContext) -> Awaitable[Message]:
+    def _handle_locally(self, method: AnyMethod, request: Message, context: CallContext) -> Awaitable[Message]:
         entry = self.methods[method.path]
-        answer = self._as_reader(entry, request, context) if method.uses_topic else entry.handler(request, context)
+        answer = (
+            self._handle_as_topic_reader(entry, request, context)
+            if method.uses_topic
+            else entry.handler(request, context)
+        )
         if self.authorizer is None or not self.authorizer.filters_responses(method):
             return answer
         return self.authorizer.filter_response(method, request, context.caller, answer)
@@ -279,7 +283,9 @@ class CallDispatcher:
 
         try:
             if method.fetches:
-                return await self._forwarded.receive((method.path, group), forward, is_repeatable=method.reads)
+                return await self._forwarded_responses.receive(
+                    (method.path, group), forward, is_repeatable=method.reads
+                )
             return await forward()
         except RaftmqError as error:
             if method.reads:
@@ -306,14 +312,14 @@ class CallDispatcher:
         )
         return no_leader_error(what, self._voters(group), self._controller.node_silence_ms)
 
-    def _leader(self, target: Target) -> tuple[NodeId, Term] | None:
+    def _leader(self, target: LeaderTarget) -> tuple[NodeId, Term] | None:
         if target.group == CONTROLLER_GROUP:
             return self._controller.controller()
         return self._replicas.leader_of(target.group)
 
     # -- authorization and routing -----------------------------------------------------------------------------------
 
-    def admit_by(self, admission: Admission) -> None:
+    def set_admission_policy(self, admission: Admission) -> None:
         """Set the policy that decides which callers this node serves and what they may do. Call this before serving."""
         self._admission = admission
         self.authorizer = admission.authorizer
@@ -343,7 +349,7 @@ class CallDispatcher:
         return self._admission.may_open_stream(method, caller)
 
     @property
-    def checks_callers(self) -> bool:
+    def has_access_checks(self) -> bool:
         """Whether ``check`` has any effect, and so is worth building a request for."""
         return self._admission.check is not None
 
@@ -369,9 +375,9 @@ class CallDispatcher:
         up.
         """
         self.check(method, request, context.caller)
-        return self._responders(method, request)
+        return self._route_request(method, request)
 
-    def _responders(self, method: Method[RequestT, Any], request: RequestT) -> Responders:
+    def _route_request(self, method: Method[RequestT, Any], request: RequestT) -> Responders:
         target = self.methods[method.path].target
         return None if target is None else target(request)
 
@@ -386,17 +392,17 @@ class CallDispatcher:
                 if not allowed:
                     self.check(method, request, context.caller)
                     allowed = True
-                return self._responders(method, request)
+                return self._route_request(method, request)
             except (UnknownTopic, UnknownQueueGroup) as error:
                 if not allowed or self._replicas.leads(CONTROLLER_GROUP):
                     raise
-                retry = retry or self.leader_retry(context)
-                await retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+                retry = retry or self.new_leader_retry(context)
+                await retry.back_off_or_raise(error, UNKNOWN_NAME_WAIT_MS)
             except NotReady as error:
                 if context.forwarded:
                     raise
-                retry = retry or self.leader_retry(context)
-                await retry.wait_after(error)
+                retry = retry or self.new_leader_retry(context)
+                await retry.back_off_or_raise(error)
 
     # -- streams -----------------------------------------------------------------------------------------------------
 
@@ -405,7 +411,7 @@ class CallDispatcher:
         name: str,
         requests: AsyncIterator[bytes],
         send: Send,
-        allowance: Allowance,
+        allowance: StreamAllowance,
         caller: Caller,
         *client: Any,
     ) -> None:
@@ -423,7 +429,11 @@ class CallDispatcher:
         self._open[stream] = None
         try:
             serving = entry.handler(self, stream)
-            await (serving if self.authorizer is None else self.authorizer.serve_stream(method, caller, serving))
+            await (
+                serving
+                if self.authorizer is None
+                else self.authorizer.serve_stream_while_allowed(method, caller, serving)
+            )
         finally:
             del self._open[stream]
             stream.close()
@@ -432,13 +442,13 @@ class CallDispatcher:
     def open_streams(self) -> int:
         return len(self._open)
 
-    async def watch_callers(self) -> None:
+    async def watch_stream_sessions(self) -> None:
         """Close the streams of callers whose session is no longer valid. This runs until it is cancelled.
 
         A session ends when it expires, when its user is deleted, or when the user's password changes.
         """
         while True:
-            await next_turn(CALLERS_CHECKED_EVERY_S)
+            await sleep_until_aligned(CALLERS_CHECKED_EVERY_S)
             for stream in tuple(self._open):
                 try:
                     await stream.check_caller()
@@ -474,7 +484,9 @@ class CallDispatcher:
         """Handle or forward a request whose destination, `responders`, has already been determined, and return the
         response.
         """
-        answer = await _await_with_deadline(method, context, self._answer(method, request, None, responders, context))
+        answer = await _await_with_deadline(
+            method, context, self._handle_or_forward(method, request, None, responders, context)
+        )
         return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
     async def fan_out(self, method: AnyMethod, plan: FanOut, context: CallContext) -> Any:
@@ -497,7 +509,7 @@ class CallDispatcher:
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """
         begin = self.methods[method.path].begin
-        if begin is None or not isinstance(responders, Target) or not self._replicas.leads(responders.group):
+        if begin is None or not isinstance(responders, LeaderTarget) or not self._replicas.leads(responders.group):
             return False
         if self.authorizer is not None:
             settle = with_redaction(settle, self.visibility_filter(context.caller))
@@ -508,11 +520,11 @@ class CallDispatcher:
 
         Returns False otherwise; make a Produce call then. Raises RaftmqError.
         """
-        if self.checks_callers:
+        if self.has_access_checks:
             self.check(rpc_methods.PRODUCE, append.for_authorization(), caller)
         return self._begin_append(append, done)
 
-    def leader_retry(self, context: CallContext) -> LeaderRetry:
+    def new_leader_retry(self, context: CallContext) -> LeaderRetry:
         return LeaderRetry(context, self._rng)
 
 

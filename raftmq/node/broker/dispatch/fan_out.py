@@ -7,8 +7,9 @@
 - **Retries**: each request is routed independently. If a leader changes, only the request for that leader is resent.
 - **Deadlines**: all requests share the call's deadline. None outlives the call.
 - **Errors**: each request ends with a response or a RaftmqError, and ``merge`` sees both. Two rules cover all methods:
-  either the response must be complete (``complete``, with ``until=is_error``: the first error ends the call), or it
-  reports errors partition by partition, and the call fails only if every request has failed (``partial_results``).
+  either the response must be complete (``all_responses_or_raise``, with ``until=is_error``: the first error ends the
+  call), or it reports errors partition by partition, and the call fails only if every request has failed
+  (``partial_results``).
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ def successful_responses(answers: Answers[Request, Response]) -> list[Response]:
     return [answer for _, answer in answers if not isinstance(answer, RaftmqError)]
 
 
-def complete(answers: Answers[Request, Response]) -> list[Response]:
+def all_responses_or_raise(answers: Answers[Request, Response]) -> list[Response]:
     """Return all responses, or raise the first error, because a partial sum would look complete."""
     responses: list[Response] = []
     for _, answer in answers:

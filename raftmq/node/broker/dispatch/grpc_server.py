@@ -17,13 +17,13 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.common.rpc import AnyMethod, services
 from raftmq.node.background_tasks import start_supervised
-from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
+from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_listener_addresses
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable, GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
 from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded, work_class_of
 from raftmq.node.broker.security.identity import ClientIdentity, Identification
-from raftmq.node.broker.security.quotas import Allowance
+from raftmq.node.broker.security.quotas import StreamAllowance
 from raftmq.node.net.bind import Listener
 from raftmq.node.net.call_queue import leave_window
 from raftmq.node.net.call_slots import WAITING_FACTOR
@@ -51,7 +51,7 @@ _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
-class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
+class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
     """Serves ``grpc.health.v1`` for load balancers and orchestrators, per service and for the whole node ("").
 
     The status is NOT_SERVING while the node is cut off, and as soon as it begins to stop, so that watchers switch to
@@ -63,43 +63,43 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
     def __init__(self, services: Iterable[str], connections: ConnectionTable) -> None:
         self._services = frozenset({"", *services})
         self._connections = connections
-        self._is_leaving = False
-        self._has_ended = False
+        self._is_shutting_down = False
+        self._watches_ended = False
         self._changed = asyncio.Event()
         connections.on_rejection_changed.append(self._wake_watchers)
 
     def report_not_serving(self) -> None:
         """Answer all further health checks with NOT_SERVING. This is idempotent."""
-        self._is_leaving = True
+        self._is_shutting_down = True
         self._wake_watchers()
 
     def end(self) -> None:
         """Close all health Watch streams, which would otherwise stay open forever. This is idempotent."""
-        self._has_ended = True
+        self._watches_ended = True
         self.report_not_serving()
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Context) -> health_pb2.HealthCheckResponse:
         if request.service not in self._services:
             await context.abort(grpc.StatusCode.NOT_FOUND, "this node has no such service")
-        return self._report(request.service)
+        return self._status_response(request.service)
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, _context: Context
     ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
         sent = None
         while True:
-            if (report := self._report(request.service)) != sent:
+            if (report := self._status_response(request.service)) != sent:
                 sent = report
                 yield report
-            elif self._has_ended:
+            elif self._watches_ended:
                 return
             else:
                 await self._changed.wait()
 
-    def _report(self, service: str) -> health_pb2.HealthCheckResponse:
+    def _status_response(self, service: str) -> health_pb2.HealthCheckResponse:
         if service not in self._services:
             return health_pb2.HealthCheckResponse(status=_UNKNOWN)
-        is_serving = not self._is_leaving and not self._connections.rejection
+        is_serving = not self._is_shutting_down and not self._connections.rejection
         return health_pb2.HealthCheckResponse(status=_SERVING if is_serving else _NOT_SERVING)
 
     def _wake_watchers(self) -> None:
@@ -186,23 +186,25 @@ class ClientServer:
         keepalive_ms: int = KEEPALIVE_MS,
     ) -> None:
         self._keepalive_ms = keepalive_ms
-        self._address_of = address_of
+        self._advertised_address_of = address_of
         self.counts = CallCounts() if counts is None else counts
         self._listener = Listener(address, max_connections, credentials, plain_text)
         self._identification = identification or Identification(
             dispatcher.authenticator, has_tls=credentials is not None
         )
-        self._watch: asyncio.Task[None] | None = None
+        self._session_watch_task: asyncio.Task[None] | None = None
         self._dispatcher = dispatcher
         self._limits = CallLimits(max_message_bytes, max_concurrent_calls, extra_bytes=EXTRA_BYTES)
         self._max_connections = max_connections
-        self._budget = MemoryBudget(0) if budget is None else budget
-        self._interceptor = CallInterceptor(self.counts, self._limits, self._admit, self._budget, dispatcher.scheduler)
+        self._memory_budget = MemoryBudget(0) if budget is None else budget
+        self._interceptor = CallInterceptor(
+            self.counts, self._limits, self._identify_caller, self._memory_budget, dispatcher.scheduler
+        )
         self._acceptors = Acceptors(self._interceptor)
-        self._rejections = RejectionLimit(THROTTLED_PER_S)
-        self._reflection = reflection
-        self._services = tuple(service.full_name for service in services())
-        self._health = Health(self._services, dispatcher.connections)
+        self._overload_rejection_limit = RejectionLimit(THROTTLED_PER_S)
+        self._is_reflection_enabled = reflection
+        self._service_names = tuple(service.full_name for service in services())
+        self._health = HealthService(self._service_names, dispatcher.connections)
         self._server: aio.Server | None = None
 
     async def start(self) -> int:
@@ -212,7 +214,7 @@ class ClientServer:
             options=server_options(
                 self._limits.message_bytes,
                 self._max_connections,
-                has_memory_limit=self._budget.limit > 0,
+                has_memory_limit=self._memory_budget.limit > 0,
                 keepalive_ms=self._keepalive_ms,
             ),
             maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
@@ -220,13 +222,13 @@ class ClientServer:
         self._interceptor.slots.open()
         registered = self._add_handlers(server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        if self._reflection:
-            names = (*self._services, HEALTH_SERVICE, grpc_reflection.SERVICE_NAME)
+        if self._is_reflection_enabled:
+            names = (*self._service_names, HEALTH_SERVICE, grpc_reflection.SERVICE_NAME)
             grpc_reflection.enable_server_reflection(names, server)
         port = await self._listener.start(server)
         self._server = server
         self._acceptors.start(server, registered)
-        self._watch = start_supervised(self._dispatcher.watch_callers(), "callers-of-streams")
+        self._session_watch_task = start_supervised(self._dispatcher.watch_stream_sessions(), "callers-of-streams")
         return port
 
     def announce_shutdown(self) -> None:
@@ -240,8 +242,8 @@ class ClientServer:
         """
         server = self._server
         self._server = None
-        if self._watch is not None:
-            self._watch.cancel()
+        if self._session_watch_task is not None:
+            self._session_watch_task.cancel()
         self._health.end()
         self._listener.close()
         if server is not None:
@@ -253,7 +255,7 @@ class ClientServer:
 
     # -- call handlers -----------------------------------------------------------------------------------------------
 
-    async def _admit(self, name: str, context: Context) -> AdmittedCaller:
+    async def _identify_caller(self, name: str, context: Context) -> AdmittedCaller:
         """Identify the caller before any of the request is read."""
         entry = self._dispatcher.methods.get(name) or self._dispatcher.streams.get(name)
         if entry is None:
@@ -271,7 +273,7 @@ class ClientServer:
         returned by path.
         """
         handlers = {
-            path: grpc.unary_unary_rpc_method_handler(self._behaviour(entry.method))
+            path: grpc.unary_unary_rpc_method_handler(self._unary_handler(entry.method))
             for path, entry in self._dispatcher.methods.items()
         } | {
             path: grpc.stream_stream_rpc_method_handler(self._streaming_handler(stream))
@@ -282,9 +284,9 @@ class ClientServer:
             cast(Any, server).add_registered_method_handlers(service, {name: handler})
         return handlers
 
-    def _behaviour(self, method: AnyMethod) -> Behaviour:
+    def _unary_handler(self, method: AnyMethod) -> Behaviour:
         dispatcher = self._dispatcher
-        budget = self._budget
+        budget = self._memory_budget
         work_class = work_class_of(method)
 
         async def call(request: bytes, context: Context) -> bytes:
@@ -294,11 +296,11 @@ class ClientServer:
             if dispatcher.quotas.active:
                 dispatcher.quotas.admit(client.quota, method, len(request))
             with (
-                dispatcher.connections.grpc_call(context, client) as activity,
+                dispatcher.connections.track_grpc_call(context, client) as activity,
                 Reservation(budget, Purpose.REQUESTS, activity.flow) as memory,
             ):
                 memory.resize(len(request))
-                response = await activity.flow.run(self._serve(method, request, context, activity), work_class)
+                response = await activity.flow.run(self._serve_unary(method, request, context, activity), work_class)
             if len(response) > UNCOUNTED_BYTES:
                 # gRPC keeps the response in memory until the client has read it, however long that takes.
                 unsent = Reservation(budget, Purpose.RESPONSES, activity.flow)
@@ -306,20 +308,24 @@ class ClientServer:
                 context.add_done_callback(cast(Any, lambda _: unsent.release()))
             return response
 
-        return call if self._address_of is None else with_addresses(method, call, self._address_of)
+        return (
+            call
+            if self._advertised_address_of is None
+            else with_listener_addresses(method, call, self._advertised_address_of)
+        )
 
-    async def _serve(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
+    async def _serve_unary(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
         """Serve a unary call that has got its first turn."""
         dispatcher = self._dispatcher
         client = _client.get()
         if held_s := leave_window():
             add_wait_s(held_s)
         if method.produces or method.fetches:
-            reject_if_overloaded(self._rejections)
+            reject_if_overloaded(self._overload_rejection_limit)
         response = await self._dispatch(method, request, context, activity)
         if len(response) > UNCOUNTED_BYTES and method.reads and not (method.fetches or method.free):
             # Only records are read into reserved memory. Any other response is made again if it has to wait for some.
-            with Reservation(self._budget, Purpose.RESPONSES) as memory:
+            with Reservation(self._memory_budget, Purpose.RESPONSES) as memory:
                 if not memory.fits(size := RESPONSE_COPIES * len(response)):
                     del response
                     await memory.acquire(size)
@@ -342,7 +348,7 @@ class ClientServer:
     def _streaming_handler(self, entry: StreamHandler) -> Behaviour:
         method = entry.method
         dispatcher = self._dispatcher
-        budget = self._budget
+        budget = self._memory_budget
         identification = self._identification
 
         async def call(requests: AsyncIterator[bytes], context: Context) -> None:
@@ -366,9 +372,9 @@ class ClientServer:
 
             if not entry.refuses:
                 requests = quotas.throttle_stream(requests, quota_principal, method)
-            allowance = Allowance(quotas, budget, quota_principal, method)
+            allowance = StreamAllowance(quotas, budget, quota_principal, method)
             try:
-                with dispatcher.connections.grpc_call(context, client) as activity:
+                with dispatcher.connections.track_grpc_call(context, client) as activity:
                     check = partial(identification.check, client)
                     details = client.address, check, activity, self.counts
                     serving = dispatcher.serve_stream(method.path, requests, send, allowance, client.caller, *details)

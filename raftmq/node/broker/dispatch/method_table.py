@@ -15,11 +15,11 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
 from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT, StreamMethod, full_name, services
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never_stop
-from raftmq.node.broker.dispatch.request_validation import expect_named
+from raftmq.node.broker.dispatch.request_validation import expect_non_empty
 
 
 @frozen
-class Target:
+class LeaderTarget:
     """The Raft group whose leader answers a request."""
 
     group: GroupId
@@ -61,13 +61,13 @@ class FanOut:
 
 
 @frozen
-class AtNode:
+class NodeTarget:
     """A routing decision that sends a request to one specific node instead of a leader."""
 
     node: NodeId
 
 
-Responders = Target | FanOut | AtNode | None
+Responders = LeaderTarget | FanOut | NodeTarget | None
 """Where a request is routed. None means the node that received it."""
 
 Respond = Callable[[Callable[[], Any]], None]
@@ -110,12 +110,12 @@ def controller_handler(
     """Return a handler that is routed to the controller leader.
 
     `limit_ms` is a time limit or a function that reads one from the request. `named` lists the required fields; see
-    ``expect_named``.
+    ``expect_non_empty``.
     """
 
-    def target(request: Any) -> Target:
-        expect_named(request, **named)
-        return Target(CONTROLLER_GROUP, limit_ms if isinstance(limit_ms, int) else limit_ms(request))
+    def target(request: Any) -> LeaderTarget:
+        expect_non_empty(request, **named)
+        return LeaderTarget(CONTROLLER_GROUP, limit_ms if isinstance(limit_ms, int) else limit_ms(request))
 
     return MethodHandler(method, handler, target)
 

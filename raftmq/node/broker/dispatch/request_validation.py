@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 
-from raftmq.common.auth.acl_rules import is_group_name
+from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX, TIMESTAMP_MAX_MS
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
@@ -22,13 +22,13 @@ TIMESTAMP_SECONDS_MAX = 253_402_300_799
 """The range that google.protobuf.Timestamp allows."""
 
 
-def expect_set(request: Any, *fields: str) -> None:
+def expect_fields_set(request: Any, *fields: str) -> None:
     for field in fields:
         if not request.HasField(field):
             raise InvalidArgument("is required", field=field)
 
 
-def expect_named(request: Any, **things: str) -> None:
+def expect_non_empty(request: Any, **things: str) -> None:
     """Raise InvalidArgument if a required request field is empty. Each keyword is a field name, and its value is the
     noun for the error message, such as "topic".
     """
@@ -42,7 +42,7 @@ def expect_at_most(limit: int, value: int, field: str) -> None:
         raise InvalidArgument(f"the value must be at most {limit}, but is {value}", field=field)
 
 
-def duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
+def read_duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
     """Return a duration field in whole milliseconds, clamped to `high`, or `default` if it is unset.
 
     A value below `low` is rejected.
@@ -70,7 +70,7 @@ def timestamp_ms(request: Any, field: str, path: str = "") -> int | None:
     return min(max(0, value.seconds * 1000 + -(-value.nanos // 1_000_000)), TIMESTAMP_MAX_MS)
 
 
-def milliseconds(value: int) -> Duration:
+def duration_from_ms(value: int) -> Duration:
     duration = Duration()
     duration.FromMilliseconds(value)
     return duration
@@ -78,7 +78,7 @@ def milliseconds(value: int) -> Duration:
 
 def check_transaction(transaction: types_pb2.Transaction, field: str = "transaction") -> None:
     """Validate the transaction field of a request."""
-    transaction_id(transaction.id, f"{field}.id")
+    validate_transactional_id(transaction.id, f"{field}.id")
     if not 0 < transaction.producer_id <= PRODUCER_ID_MAX:
         raise InvalidArgument("the producer id that Begin returned is required", field=f"{field}.producer_id")
     if transaction.producer_epoch > PRODUCER_EPOCH_MAX:
@@ -87,9 +87,9 @@ def check_transaction(transaction: types_pb2.Transaction, field: str = "transact
         )
 
 
-def transaction_id(text: str, field: str = "id") -> None:
+def validate_transactional_id(text: str, field: str = "id") -> None:
     """Validate a transactional id."""
     if not text:
         raise InvalidArgument("is required", field=field)
-    if not is_group_name(text):
+    if not is_valid_group_name(text):
         raise InvalidArgument("must have 1 to 249 visible characters or spaces, and must not contain '*'", field=field)

@@ -16,7 +16,7 @@ from raftmq.common.auth.principals import Caller
 from raftmq.common.rpc import StreamMethod
 from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.node.broker.dispatch.client_activity import ClientActivity, ConsumedSource
-from raftmq.node.broker.security.quotas import Allowance
+from raftmq.node.broker.security.quotas import StreamAllowance
 from raftmq.node.net.interceptor import CallCounts, to_client_error
 from raftmq.v1 import types_pb2
 
@@ -30,7 +30,7 @@ CheckCaller = Callable[[], Awaitable[object]]
 """Checks that the caller's credentials are still valid. Raises Unauthenticated."""
 
 
-async def _no_check() -> None:
+async def _skip_credential_check() -> None:
     """Skip the credential recheck, because the caller is authenticated by its connection."""
 
 
@@ -42,10 +42,10 @@ class Stream:
         method: StreamMethod[Any, Any],
         requests: AsyncIterator[bytes],
         send: Send,
-        allowance: Allowance,
+        allowance: StreamAllowance,
         caller: Caller,
         address: str = "",
-        check_caller: CheckCaller = _no_check,
+        check_caller: CheckCaller = _skip_credential_check,
         activity: ClientActivity | None = None,
         counts: CallCounts | None = None,
     ) -> None:
@@ -63,7 +63,7 @@ class Stream:
         self._send = send
         self._activity = activity
         self._counts = counts
-        self._source: ConsumedSource | None = None
+        self._consumed_source: ConsumedSource | None = None
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def requests(self) -> AsyncIterator[Any]:
@@ -71,17 +71,17 @@ class Stream:
         async for data in self._requests:
             request = parse_request(self._request_class, data)
             del data
-            if self._activity is not None and self._source is None:  # only the first subscription counts
-                self._source = self._activity.begin(request)
+            if self._activity is not None and self._consumed_source is None:  # only the first subscription counts
+                self._consumed_source = self._activity.begin(request)
             yield request
             del request  # the next one may be a long time in coming
 
     async def send(self, response: Message) -> None:
         if self._activity is not None:
-            self._activity.note_response(self._source, response)
+            self._activity.note_response(self._consumed_source, response)
         await self._send(response.SerializeToString())
 
-    def report(self, error: Exception) -> types_pb2.Error:
+    def report_request_error(self, error: Exception) -> types_pb2.Error:
         """Count one request that failed without ending the stream as a failed call, and return its error message."""
         message = to_client_error(self.name, error)
         if self._counts is not None:
@@ -102,7 +102,7 @@ class Stream:
     async def await_unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`. If the stream is ended first, cancel `work` and raise the stream's error."""
         task = asyncio.ensure_future(work)
-        task.add_done_callback(_retrieve_error)
+        task.add_done_callback(_mark_error_retrieved)
         try:
             either: set[asyncio.Future[Any]] = {task, self._ended}
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -119,14 +119,14 @@ class Stream:
         activity = self._activity
         self._activity = None
         if activity is not None:
-            activity.end(self._source)
+            activity.end(self._consumed_source)
         if self._ended.done():
             self._ended.exception()  # retrieved, whether the handler raised it or not
         else:
             self._ended.cancel()
 
 
-def _retrieve_error(task: asyncio.Future[Any]) -> None:
+def _mark_error_retrieved(task: asyncio.Future[Any]) -> None:
     """Keep asyncio from logging an error as a bug if its reader is cancelled first, as when the client disconnects."""
     if not task.cancelled():
         task.exception()

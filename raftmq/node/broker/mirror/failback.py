@@ -18,11 +18,11 @@ from raftmq.core.partition.commands import DemoteCommand
 from raftmq.errors import InvalidArgument, MirrorFenced, NotReady
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import complete
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import expect_set
+from raftmq.node.broker.dispatch.fan_out import all_responses_or_raise
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import expect_fields_set
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_epoch
+from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_mirror_epoch
 from raftmq.v1 import mirrors_pb2
 
 
@@ -34,10 +34,10 @@ class FailbackMethods:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.DESCRIBE_LINEAGE, self.describe, target=self._describe_target),
-            unary(rpc_methods.DEMOTE_TOPIC, self.demote, target=self._topic_target),
-            unary(rpc_methods.DEMOTE_PARTITION, self.demote_partition, target=self._partition_target),
-            unary(rpc_methods.REPLACE_TOPIC, self.replace_topic, target=self._topic_target),
+            unary(rpc_methods.DESCRIBE_LINEAGE, self.describe, target=self._route_describe_lineage),
+            unary(rpc_methods.DEMOTE_TOPIC, self.demote, target=self._route_topic_request),
+            unary(rpc_methods.DEMOTE_PARTITION, self.demote_partition, target=self._route_to_partition),
+            unary(rpc_methods.REPLACE_TOPIC, self.replace_topic, target=self._route_topic_request),
         ]
 
     def _topic(self, request: Any) -> TopicRecord:
@@ -46,19 +46,19 @@ class FailbackMethods:
             raise InvalidArgument("epoch must be at least 1", field="epoch")
         return topic
 
-    def _describe_target(self, request: mirrors_pb2.DescribeLineageRequest) -> Target:
+    def _route_describe_lineage(self, request: mirrors_pb2.DescribeLineageRequest) -> LeaderTarget:
         self._view.topic(request.topic)
-        return Target(CONTROLLER_GROUP, LIMIT_MS)
+        return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)
 
-    def _topic_target(self, request: Any) -> Target:
+    def _route_topic_request(self, request: Any) -> LeaderTarget:
         self._topic(request)
-        self._view.expect_version(FAILBACK)
-        return Target(CONTROLLER_GROUP, LIMIT_MS)
+        self._view.expect_cluster_version(FAILBACK)
+        return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)
 
-    def _partition_target(self, request: mirrors_pb2.DemotePartitionRequest) -> Target:
+    def _route_to_partition(self, request: mirrors_pb2.DemotePartitionRequest) -> LeaderTarget:
         topic = self._topic(request)
-        expect_set(request, "partition")
-        return Target(self._view.partition(topic, request.partition).group, LIMIT_MS)
+        expect_fields_set(request, "partition")
+        return LeaderTarget(self._view.partition(topic, request.partition).group, LIMIT_MS)
 
     async def describe(
         self, request: mirrors_pb2.DescribeLineageRequest, context: CallContext
@@ -98,7 +98,7 @@ class FailbackMethods:
         # These are calls of their own, so each may be forwarded once even if this call already was.
         unforwarded_context = replace(context, forwarded=False)
         await self._dispatcher.fan_out(
-            rpc_methods.DEMOTE_PARTITION, FanOut(requests, complete, LIMIT_MS), unforwarded_context
+            rpc_methods.DEMOTE_PARTITION, FanOut(requests, all_responses_or_raise, LIMIT_MS), unforwarded_context
         )
 
     async def demote_partition(
@@ -111,8 +111,8 @@ class FailbackMethods:
         """
         topic = self._topic(request)
         group = self._view.partition(topic, request.partition).group
-        expect_epoch(topic, request.epoch)
-        self._view.expect_version(FAILBACK)
+        expect_mirror_epoch(topic, request.epoch)
+        self._view.expect_cluster_version(FAILBACK)
         await self._partitions.wait_until_serving(group, context)
         leader = self._partitions.leader(group)
         applied = self._partitions.propose(group, DemoteCommand(request.epoch))

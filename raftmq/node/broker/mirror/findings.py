@@ -27,7 +27,7 @@ def check_comparison(comparison: mirrors_pb2.Comparison) -> None:
             raise InvalidArgument(f"a text must have at most {FINDING_TEXT_MAX} characters", field=field)
 
 
-def redact(comparison: mirrors_pb2.Comparison, sees: Sees) -> None:
+def redact_hidden_names(comparison: mirrors_pb2.Comparison, sees: Sees) -> None:
     """Remove the names that the caller may not describe. Every finding stays, so it still prevents a promotion."""
     if sees(Resource.CLUSTER, ANY_NAME):
         return

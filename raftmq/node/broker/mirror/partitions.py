@@ -19,7 +19,7 @@ from raftmq.node.replica.log import Proposal
 LIMIT_MS = 30_000
 
 
-def expect_epoch(topic: TopicRecord, epoch: int) -> None:
+def expect_mirror_epoch(topic: TopicRecord, epoch: int) -> None:
     """Raise NotReady unless this node knows `topic` as a mirror in `epoch`, which it may not have learned yet."""
     if not topic.mirror_source or topic.mirror_epoch != epoch:
         raise NotReady(f"this node does not know topic {topic.name} as a mirror in epoch {epoch}", field="epoch")
@@ -48,6 +48,6 @@ class MirroredPartitions:
         replicas = self._view.replicas
         stamp = replicas.expect_leader(group).stamp(self._clock.tick(), self._clock.wall_ms())
         applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+        draft = Proposal(commands.required_entry_version(command), 0, commands.encode(command), stamp=stamp)
         replicas.begin_command(group, draft, lambda answer: complete_future(applied, answer))
         return applied

@@ -18,8 +18,8 @@ from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.offset_set import SHIFT, page_mask
 from raftmq.errors import DeadlineExceeded, InvalidArgument, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
+from raftmq.node.broker.dispatch.method_table import LeaderTarget, MethodHandler, unary
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_fields_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions
 from raftmq.node.broker.queues.groups import QueueGroupMethods
@@ -36,34 +36,34 @@ class MirroredQueueMethods:
         self,
         view: MetadataView,
         queue_groups: QueueGroupMethods,
-        copy_target: Callable[[Any], Target],
+        copy_target: Callable[[Any], LeaderTarget],
         partitions: MirroredPartitions,
     ) -> None:
         self._view = view
         self._queue_groups = queue_groups
-        self._copy_target = copy_target
+        self._route_to_mirrored_partition = copy_target
         self._partitions = partitions
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.LIST_QUEUE_PAGES, self.list_pages, target=self._target),
-            unary(rpc_methods.READ_QUEUE_RANGE, self.read_range, target=self._target),
-            unary(rpc_methods.BEGIN_QUEUE_COPY, self.begin, target=self._copy_target),
-            unary(rpc_methods.WRITE_QUEUE_RANGE, self.write_range, target=self._copy_target),
+            unary(rpc_methods.LIST_QUEUE_PAGES, self.list_pages, target=self._route_to_partition),
+            unary(rpc_methods.READ_QUEUE_RANGE, self.read_range, target=self._route_to_partition),
+            unary(rpc_methods.BEGIN_QUEUE_COPY, self.begin, target=self._route_to_mirrored_partition),
+            unary(rpc_methods.WRITE_QUEUE_RANGE, self.write_range, target=self._route_to_mirrored_partition),
         ]
 
-    def _target(self, request: Any) -> Target:
-        return Target(self._partition(request), LIMIT_MS)
+    def _route_to_partition(self, request: Any) -> LeaderTarget:
+        return LeaderTarget(self._requested_raft_group(request), LIMIT_MS)
 
-    def _partition(self, request: Any) -> GroupId:
+    def _requested_raft_group(self, request: Any) -> GroupId:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        expect_set(request, "partition")
+        expect_fields_set(request, "partition")
         return self._view.partition(topic, request.partition).group
 
     @asynccontextmanager
-    async def _group(self, request: Any, context: CallContext) -> AsyncIterator[GroupCalls]:
+    async def _open_queue_group(self, request: Any, context: CallContext) -> AsyncIterator[GroupCalls]:
         """Yield the queue group that `request` names, registered in its partition, within the call's time limit."""
-        partition = self._partition(request)
+        partition = self._requested_raft_group(request)
         record = self._queue_groups.group(request.topic, request.group)
         try:
             async with asyncio.timeout(context.cap_to_remaining(LIMIT_MS) / 1000):
@@ -73,7 +73,7 @@ class MirroredQueueMethods:
         except TimeoutError:
             raise DeadlineExceeded("the state of the queue group was not copied in time: try again") from None
 
-    async def _current_state(self, group: GroupCalls, context: CallContext) -> QueueGroup:
+    async def _linearizable_state(self, group: GroupCalls, context: CallContext) -> QueueGroup:
         """Return a group's state, with everything that was committed before this call. A deposed leader raises."""
         await self._view.replicas.barrier(group.driver.id, context.cap_to_remaining(LIMIT_MS))
         if (state := group.state) is None:
@@ -85,10 +85,10 @@ class MirroredQueueMethods:
     async def list_pages(
         self, request: mirrored_queues_pb2.ListQueuePagesRequest, context: CallContext
     ) -> mirrored_queues_pb2.ListQueuePagesResponse:
-        async with self._group(request, context) as group:
+        async with self._open_queue_group(request, context) as group:
             if not request.page:
                 await group.catch_up()
-            state = await self._current_state(group, context)
+            state = await self._linearizable_state(group, context)
             return mirrored_queues_pb2.ListQueuePagesResponse(
                 header=self._view.header(group.driver.id),
                 pages=state_export.list_pages(group.driver.machine, state, request.page),
@@ -98,12 +98,12 @@ class MirroredQueueMethods:
         self, request: mirrored_queues_pb2.ReadQueueRangeRequest, context: CallContext
     ) -> mirrored_queues_pb2.ReadQueueRangeResponse:
         expect_at_most(OFFSET_MAX, request.offset, "offset")
-        async with self._group(request, context) as group:
-            state = await self._current_state(group, context)
+        async with self._open_queue_group(request, context) as group:
+            state = await self._linearizable_state(group, context)
             return mirrored_queues_pb2.ReadQueueRangeResponse(
                 header=self._view.header(group.driver.id),
                 range=state_export.read_range(state, request.offset),
-                digest=state_export.digest_of(state, request.offset >> SHIFT),
+                digest=state_export.page_digest(state, request.offset >> SHIFT),
             )
 
     # -- writing -----------------------------------------------------------------------------------------------------
@@ -114,11 +114,11 @@ class MirroredQueueMethods:
     async def begin(
         self, request: mirrored_queues_pb2.BeginQueueCopyRequest, context: CallContext
     ) -> mirrored_queues_pb2.BeginQueueCopyResponse:
-        self._view.expect_version(MIRRORED_QUEUES)
-        async with self._group(request, context) as group:
+        self._view.expect_cluster_version(MIRRORED_QUEUES)
+        async with self._open_queue_group(request, context) as group:
             self._admit(group.driver.id)
             token = await state_import.begin(group)
-            state = await self._current_state(group, context)
+            state = await self._linearizable_state(group, context)
             return mirrored_queues_pb2.BeginQueueCopyResponse(
                 header=self._view.header(group.driver.id),
                 fencing_token=token,
@@ -128,10 +128,10 @@ class MirroredQueueMethods:
     async def write_range(
         self, request: mirrored_queues_pb2.WriteQueueRangeRequest, context: CallContext
     ) -> mirrored_queues_pb2.WriteQueueRangeResponse:
-        self._view.expect_version(MIRRORED_QUEUES)
+        self._view.expect_cluster_version(MIRRORED_QUEUES)
         expect_at_most(OFFSET_MAX, request.restart_offset, "restart_offset")
         source = None if request.HasField("restart_offset") else _parse_source_range(request.range)
-        async with self._group(request, context) as group:
+        async with self._open_queue_group(request, context) as group:
             partition = group.driver.id
             importer = Importer(group, request.fencing_token, partial(self._admit, partition))
             response = mirrored_queues_pb2.WriteQueueRangeResponse(header=self._view.header(partition))
@@ -140,7 +140,7 @@ class MirroredQueueMethods:
                     await importer.restart(request.restart_offset)
                 else:
                     response.unfinished, response.missing, response.dead_letters = await importer.write(source)
-                    response.digest = state_export.digest_of(importer.state, source.page)
+                    response.digest = state_export.page_digest(importer.state, source.page)
             except Superseded:
                 response.is_superseded = True
             return response

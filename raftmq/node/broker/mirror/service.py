@@ -20,13 +20,13 @@ from raftmq.core.records.mirrored_batch import check_mirrored
 from raftmq.errors import MirrorFenced, NoLeader, PreconditionFailed, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, complete
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
+from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_fields_set
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror.failback import FailbackMethods
-from raftmq.node.broker.mirror.findings import check_comparison, redact
-from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_epoch
+from raftmq.node.broker.mirror.findings import check_comparison, redact_hidden_names
+from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_mirror_epoch
 from raftmq.node.broker.mirror.queues import MirroredQueueMethods
 from raftmq.node.broker.mirror.seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
@@ -52,23 +52,25 @@ class MirrorService:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.APPEND_MIRRORED, self.append, target=self._partition_target),
-            unary(rpc_methods.REPORT_SOURCE, self.report, target=self._partition_target),
-            unary(rpc_methods.DESCRIBE_MIRROR, self.describe, target=self._describe_target),
-            unary(rpc_methods.FENCE_MIRROR, self.fence, target=self._partition_target),
-            unary(rpc_methods.PROMOTE_TOPIC, self.promote, target=self._promote_target),
+            unary(rpc_methods.APPEND_MIRRORED, self.append, target=self._route_to_mirrored_partition),
+            unary(rpc_methods.REPORT_SOURCE, self.report, target=self._route_to_mirrored_partition),
+            unary(rpc_methods.DESCRIBE_MIRROR, self.describe, target=self._route_describe_mirror),
+            unary(rpc_methods.FENCE_MIRROR, self.fence, target=self._route_to_mirrored_partition),
+            unary(rpc_methods.PROMOTE_TOPIC, self.promote, target=self._route_promote_topic),
             *FailbackMethods(self._view, self._dispatcher, self._partitions).entries(),
-            *MirroredQueueMethods(self._view, self._queue_groups, self._partition_target, self._partitions).entries(),
+            *MirroredQueueMethods(
+                self._view, self._queue_groups, self._route_to_mirrored_partition, self._partitions
+            ).entries(),
             *SealMethods(self._view).entries(),
         ]
 
-    def _partition_target(self, request: Any) -> Target:
-        return Target(self._partition(request)[1], LIMIT_MS)
+    def _route_to_mirrored_partition(self, request: Any) -> LeaderTarget:
+        return LeaderTarget(self._requested_topic_and_group(request)[1], LIMIT_MS)
 
-    def _partition(self, request: Any) -> tuple[TopicRecord, GroupId]:
+    def _requested_topic_and_group(self, request: Any) -> tuple[TopicRecord, GroupId]:
         """Return the mirrored topic and the Raft group of the partition that `request` names."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        expect_set(request, "partition")
+        expect_fields_set(request, "partition")
         group = self._view.partition(topic, request.partition).group
         if not topic.mirror_source:
             raise MirrorFenced(
@@ -81,7 +83,7 @@ class MirrorService:
     async def append(
         self, request: mirrors_pb2.AppendMirroredRequest, context: CallContext
     ) -> mirrors_pb2.AppendMirroredResponse:
-        topic, group = self._partition(request)
+        topic, group = self._requested_topic_and_group(request)
         if request.mirror_source not in ("", topic.mirror_source):
             raise MirrorFenced(f"topic {topic.name} mirrors another source by now", field="mirror_source")
         for field in ("end_offset", "source_end_offset"):
@@ -116,7 +118,7 @@ class MirrorService:
         A group does not move forward to a position that has left the log. It may hold that message outside the log, for
         example because it is scheduled, and a seek would discard it.
         """
-        topic, group = self._partition(request)
+        topic, group = self._requested_topic_and_group(request)
         expect_at_most(OFFSET_MAX, request.source_end_offset, "source_end_offset")
         check_comparison(request.comparison)
         await self._partitions.wait_until_serving(group, context)
@@ -126,7 +128,7 @@ class MirrorService:
             self._partitions.leader(group).admit()
             machine = queue.driver.machine
             state = queue.state
-            first = machine.uncompacted_from if state is None else machine.queues.first_readable(state.settings)
+            first = machine.uncompacted_from if state is None else machine.queues.earliest_start_offset(state.settings)
             offset = Offset(max(first, min(position.offset, machine.next_offset)))
             is_in_log = position.offset >= first
             if state is None or state.start > offset or (state.start < offset and is_in_log):
@@ -135,7 +137,9 @@ class MirrorService:
         await self._store_comparison(group, request.comparison)
         leader = self._partitions.leader(group)
         leader.admit()
-        leader.report(Offset(request.source_end_offset), self._clock.tick(), request.failed_groups, comparison)
+        leader.note_progress_report(
+            Offset(request.source_end_offset), self._clock.tick(), request.failed_groups, comparison
+        )
         return mirrors_pb2.ReportSourceResponse(header=self._view.header(group))
 
     async def _store_comparison(self, group: GroupId, comparison: mirrors_pb2.Comparison) -> None:
@@ -144,11 +148,11 @@ class MirrorService:
         encoded = comparison.SerializeToString(deterministic=True)
         if encoded != leader.stored_comparison and self._view.image.cluster_version >= FAILBACK:
             leader.admit()
-            await self._partitions.propose(group, commands.ComparisonCommand(encoded))
+            await self._partitions.propose(group, commands.MirrorDivergenceCommand(encoded))
 
     # -- describing --------------------------------------------------------------------------------------------------
 
-    def _describe_target(self, request: mirrors_pb2.DescribeMirrorRequest) -> Responders:
+    def _route_describe_mirror(self, request: mirrors_pb2.DescribeMirrorRequest) -> Responders:
         topic = self._view.topic(request.topic)
         partitions = self._view.partitions(topic, request.partitions)
         if not topic.mirror_source:
@@ -156,10 +160,10 @@ class MirrorService:
                 f"topic {topic.name} is not mirrored: it may have been promoted to a writable topic", field="topic"
             )
         if len(request.partitions) == 1:
-            return Target(partitions[0].group, LIMIT_MS)
+            return LeaderTarget(partitions[0].group, LIMIT_MS)
 
         def merge(answers: Answers[SubRequest, mirrors_pb2.DescribeMirrorResponse]) -> Any:
-            merged = self._description(topic)
+            merged = self._new_describe_response(topic)
             for part, answer in answers:
                 if isinstance(answer, RaftmqError):
                     merged.partitions.add(partition=part.about, error=grpc_status.to_message(answer))
@@ -171,13 +175,13 @@ class MirrorService:
             SubRequest(
                 mirrors_pb2.DescribeMirrorRequest(topic=topic.name, partitions=[partition.partition]),
                 partition.partition,
-                Target(partition.group, LIMIT_MS),
+                LeaderTarget(partition.group, LIMIT_MS),
             )
             for partition in partitions
         ]
         return FanOut(parts, merge, LIMIT_MS)
 
-    def _description(self, topic: TopicRecord) -> mirrors_pb2.DescribeMirrorResponse:
+    def _new_describe_response(self, topic: TopicRecord) -> mirrors_pb2.DescribeMirrorResponse:
         return mirrors_pb2.DescribeMirrorResponse(
             header=self._view.header(), mirror_source=topic.mirror_source, topic_id=topic.topic_id
         )
@@ -190,7 +194,7 @@ class MirrorService:
         partition = self._view.partition(topic, request.partitions[0])
         await self._view.replicas.barrier(partition.group, context.cap_to_remaining(LIMIT_MS))
         leader = self._partitions.leader(partition.group)
-        response = self._description(topic)
+        response = self._new_describe_response(topic)
         lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
         described = response.partitions.add(
             partition=partition.partition,
@@ -202,7 +206,7 @@ class MirrorService:
             inherited_comparison=leader.inherited_comparison,
         )
         for comparison in (described.comparison, described.inherited_comparison):
-            redact(comparison, self._dispatcher.visibility_filter(context.caller))
+            redact_hidden_names(comparison, self._dispatcher.visibility_filter(context.caller))
         if lag.report_age_ms is not None:
             described.report_age.FromMilliseconds(lag.report_age_ms)
         return response
@@ -212,21 +216,21 @@ class MirrorService:
     async def fence(
         self, request: mirrors_pb2.FenceMirrorRequest, context: CallContext
     ) -> mirrors_pb2.FenceMirrorResponse:
-        topic, group = self._partition(request)
-        expect_epoch(topic, request.epoch)
+        topic, group = self._requested_topic_and_group(request)
+        expect_mirror_epoch(topic, request.epoch)
         await self._partitions.wait_until_serving(group, context)
         leader = self._partitions.leader(group)
         if leader.applied_state.as_fenced(request.epoch) != leader.applied_state:
             applied = self._partitions.propose(group, commands.FenceMirrorCommand(request.epoch))
-            leader.fence_proposed(request.epoch)
+            leader.note_fence_proposed(request.epoch)
             await applied
         return mirrors_pb2.FenceMirrorResponse(
             header=self._view.header(group), end_offset=leader.applied_state.end_offset
         )
 
-    def _promote_target(self, request: mirrors_pb2.PromoteTopicRequest) -> Target:
+    def _route_promote_topic(self, request: mirrors_pb2.PromoteTopicRequest) -> LeaderTarget:
         self._view.topic(request.topic, topic_id=request.topic_id)
-        return Target(CONTROLLER_GROUP, LIMIT_MS)
+        return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)
 
     async def promote(
         self, request: mirrors_pb2.PromoteTopicRequest, context: CallContext
@@ -247,7 +251,7 @@ class MirrorService:
             unforwarded_context = replace(context, forwarded=False)
             try:
                 fenced = await self._dispatcher.fan_out(
-                    rpc_methods.FENCE_MIRROR, FanOut(fences, complete, LIMIT_MS), unforwarded_context
+                    rpc_methods.FENCE_MIRROR, FanOut(fences, all_responses_or_raise, LIMIT_MS), unforwarded_context
                 )
             except MirrorFenced:
                 raise NoLeader(

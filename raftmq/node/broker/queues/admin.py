@@ -18,27 +18,27 @@ from raftmq.common.ids import Offset, QueueId
 from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, Sought
+from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, SeekResult
 from raftmq.core.partition.queues.delivery_state import QueueCounter, RecordState
 from raftmq.errors import InvalidArgument, OffsetOutOfRange, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.fan_out import (
     Answers,
     MergeAnswers,
-    complete,
+    all_responses_or_raise,
     is_error,
     never_stop,
     successful_responses,
 )
 from raftmq.node.broker.dispatch.fan_out import partial_results as partial_answers
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
 from raftmq.node.broker.dispatch.request_validation import (
     OFFSET_MAX,
-    duration_ms,
+    duration_from_ms,
     expect_at_most,
-    expect_named,
-    expect_set,
-    milliseconds,
+    expect_fields_set,
+    expect_non_empty,
+    read_duration_ms,
     timestamp_ms,
 )
 from raftmq.node.broker.metadata_view import MetadataView
@@ -83,54 +83,54 @@ class QueueAdminMethods:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.DESCRIBE_GROUP, self.describe, target=self._describe_target),
-            unary(rpc_methods.FIND_PROCESSED_KEYS, self.find_processed, target=self._processed_target),
-            unary(rpc_methods.PEEK, self.peek, target=self._peek_target),
-            unary(rpc_methods.REDRIVE, self.redrive, target=self._redrive_target),
-            unary(rpc_methods.DROP_PARKED, self.drop_parked, target=self._drop_target),
-            unary(rpc_methods.PURGE, self.purge, target=self._purge_target),
-            unary(rpc_methods.SEEK_GROUP, self.seek, target=self._seek_target),
-            unary(rpc_methods.RESUME_GROUP, self.resume, target=self._resume_target),
-            unary(rpc_methods.CANCEL_SCHEDULED, self.cancel, target=self._cancel_target),
+            unary(rpc_methods.DESCRIBE_GROUP, self.describe, target=self._route_describe),
+            unary(rpc_methods.FIND_PROCESSED_KEYS, self.find_processed, target=self._route_find_processed),
+            unary(rpc_methods.PEEK, self.peek, target=self._route_peek),
+            unary(rpc_methods.REDRIVE, self.redrive, target=self._route_redrive),
+            unary(rpc_methods.DROP_PARKED, self.drop_parked, target=self._route_drop_parked),
+            unary(rpc_methods.PURGE, self.purge, target=self._route_purge),
+            unary(rpc_methods.SEEK_GROUP, self.seek, target=self._route_seek),
+            unary(rpc_methods.RESUME_GROUP, self.resume, target=self._route_resume),
+            unary(rpc_methods.CANCEL_SCHEDULED, self.cancel, target=self._route_cancel),
         ]
 
     # -- describe ----------------------------------------------------------------------------------------------------
 
-    def _describe_target(self, request: queue_pb2.DescribeGroupRequest) -> Responders:
+    def _route_describe(self, request: queue_pb2.DescribeGroupRequest) -> Responders:
         topic = self._view.topic(request.topic)
-        self._known_group(request)
+        self._requested_queue_group(request)
         wanted = self._view.partitions(topic, request.partitions)
-        return _split(request, wanted, LIMIT_MS, self._merge_described, until=is_error)
+        return _split_by_partition(request, wanted, LIMIT_MS, self._merge_describe_responses, until=is_error)
 
     async def describe(
         self, request: queue_pb2.DescribeGroupRequest, context: CallContext
     ) -> queue_pb2.DescribeGroupResponse:
         """Count the messages of one partition by state."""
-        partition, record, group = await self._leader(request)
-        depth = await group.settled_depth(context.cap_to_remaining(LIMIT_MS))
+        partition, record, group = await self._resolve_group_on_leader(request)
+        depth = await group.up_to_date_depth(context.cap_to_remaining(LIMIT_MS))
         response = queue_pb2.DescribeGroupResponse(
             header=self._view.header(partition.group), group=self._groups.info(request.topic, record)
         )
-        counts = _counts(partition.partition, depth)
+        counts = _queue_counts_to_proto(partition.partition, depth)
         if depth.counts is not None and record.settings.has_dead_letters:
             counts.unrouted = depth.counts.parked - depth.counts.routed
         response.partitions.append(counts)
         return response
 
-    def _merge_described(self, answers: Answers[SubRequest, queue_pb2.DescribeGroupResponse]) -> Message:
-        responses = complete(answers)
+    def _merge_describe_responses(self, answers: Answers[SubRequest, queue_pb2.DescribeGroupResponse]) -> Message:
+        responses = all_responses_or_raise(answers)
         merged = queue_pb2.DescribeGroupResponse(header=self._view.header(), group=responses[0].group)
         merged.partitions.extend(counts for response in responses for counts in response.partitions)
         return merged
 
     # -- processed keys ----------------------------------------------------------------------------------------------
 
-    def _processed_target(self, request: queue_pb2.FindProcessedKeysRequest) -> Responders:
+    def _route_find_processed(self, request: queue_pb2.FindProcessedKeysRequest) -> Responders:
         topic = self._view.topic(request.topic)
-        expect_named(request, group="group")
-        _check_keys(request.keys)
+        expect_non_empty(request, group="group")
+        _check_idempotency_keys(request.keys)
         wanted = self._view.partitions(topic, request.partitions)
-        self._known_group(request)
+        self._requested_queue_group(request)
         size = len(wanted) * request.ByteSize()
         if len(wanted) > 1 and size > KEYS_BYTES_MAX:
             raise InvalidArgument(
@@ -138,7 +138,7 @@ class QueueAdminMethods:
                 f"{KEYS_BYTES_MAX} are allowed: request fewer at a time",
                 field="keys",
             )
-        return _split(request, wanted, LIMIT_MS, self._merge_processed, until=is_error)
+        return _split_by_partition(request, wanted, LIMIT_MS, self._merge_processed_keys, until=is_error)
 
     async def find_processed(
         self, request: queue_pb2.FindProcessedKeysRequest, context: CallContext
@@ -147,7 +147,7 @@ class QueueAdminMethods:
 
         Several partitions may have a key.
         """
-        partition, _, group = await self._leader(request)
+        partition, _, group = await self._resolve_group_on_leader(request)
         processed_keys = await group.look_up_processed(request.keys, context.cap_to_remaining(LIMIT_MS))
         response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
         for position, key in processed_keys:
@@ -155,24 +155,24 @@ class QueueAdminMethods:
             entry.processed_at.FromMilliseconds(key.wall_ms)
         return response
 
-    def _merge_processed(self, answers: Answers[SubRequest, queue_pb2.FindProcessedKeysResponse]) -> Message:
-        processed_keys = [key for response in complete(answers) for key in response.found]
+    def _merge_processed_keys(self, answers: Answers[SubRequest, queue_pb2.FindProcessedKeysResponse]) -> Message:
+        processed_keys = [key for response in all_responses_or_raise(answers) for key in response.found]
         processed_keys.sort(key=lambda key: (key.position, key.partition))
         return queue_pb2.FindProcessedKeysResponse(header=self._view.header(), found=processed_keys)
 
     # -- peek --------------------------------------------------------------------------------------------------------
 
-    def _peek_target(self, request: queue_pb2.PeekRequest) -> Target:
-        partition = self._partition(request)
+    def _route_peek(self, request: queue_pb2.PeekRequest) -> LeaderTarget:
+        partition = self._requested_partition(request)
         if request.state not in STATES:
             raise InvalidArgument(f"cannot peek at messages in state {request.state}", field="state")
         expect_at_most(PEEK_MAX, request.max_messages, "max_messages")
         expect_at_most(OFFSET_MAX, request.offset, "offset")
-        self._known_group(request)
-        return Target(partition.group, LIMIT_MS, request.no_forward)
+        self._requested_queue_group(request)
+        return LeaderTarget(partition.group, LIMIT_MS, request.no_forward)
 
     async def peek(self, request: queue_pb2.PeekRequest, _context: CallContext) -> queue_pb2.PeekResponse:
-        partition, record, group = await self._leader(request)
+        partition, record, group = await self._resolve_group_on_leader(request)
         asked = PeekRequest(STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
         peeked, next_offset = await peek(group, asked)
         return queue_pb2.PeekResponse(
@@ -184,10 +184,10 @@ class QueueAdminMethods:
 
     # -- redrive -----------------------------------------------------------------------------------------------------
 
-    def _redrive_target(self, request: queue_pb2.RedriveRequest) -> Responders:
-        return self._parked_target(request, _redrive_limit_ms(request), queue_pb2.RedriveResponse)
+    def _route_redrive(self, request: queue_pb2.RedriveRequest) -> Responders:
+        return self._route_dead_letter_request(request, _redrive_limit_ms(request), queue_pb2.RedriveResponse)
 
-    def _parked_target(
+    def _route_dead_letter_request(
         self,
         request: queue_pb2.RedriveRequest | queue_pb2.DropParkedRequest,
         limit_ms: int,
@@ -198,19 +198,22 @@ class QueueAdminMethods:
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):
             raise InvalidArgument("a partition is required when the filter has offsets", field="partition")
-        _filter(request.filter)
+        _parse_dead_letter_filter(request.filter)
         wanted = list(topic.partitions)
         if request.HasField("partition"):
             wanted = [self._view.partition(topic, request.partition)]
-        self._known_group(request)
-        return _split(request, wanted, limit_ms, partial(self._merge, response_class))
+        self._requested_queue_group(request)
+        return _split_by_partition(request, wanted, limit_ms, partial(self._merge_responses, response_class))
 
     async def redrive(self, request: queue_pb2.RedriveRequest, context: CallContext) -> queue_pb2.RedriveResponse:
-        partition, _, group = await self._leader(request)
+        partition, _, group = await self._resolve_group_on_leader(request)
         messages = request.max_messages or REDRIVE_DEFAULT
         timeout_ms = context.cap_to_remaining(_redrive_limit_ms(request))
         count = await redrive(
-            group, RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
+            group,
+            RedriveRequest(
+                _parse_dead_letter_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run
+            ),
         )
         response = queue_pb2.RedriveResponse(header=self._view.header(partition.group))
         response.partitions.add(
@@ -224,16 +227,16 @@ class QueueAdminMethods:
 
     # -- drop --------------------------------------------------------------------------------------------------------
 
-    def _drop_target(self, request: queue_pb2.DropParkedRequest) -> Responders:
-        return self._parked_target(request, REDRIVE_LIMIT_MS, queue_pb2.DropParkedResponse)
+    def _route_drop_parked(self, request: queue_pb2.DropParkedRequest) -> Responders:
+        return self._route_dead_letter_request(request, REDRIVE_LIMIT_MS, queue_pb2.DropParkedResponse)
 
     async def drop_parked(
         self, request: queue_pb2.DropParkedRequest, context: CallContext
     ) -> queue_pb2.DropParkedResponse:
-        partition, _, group = await self._leader(request)
+        partition, _, group = await self._resolve_group_on_leader(request)
         matched, dropped = await drop_parked(
             group,
-            _filter(request.filter),
+            _parse_dead_letter_filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
             context.cap_to_remaining(REDRIVE_LIMIT_MS),
             names_parkings=self._view.image.cluster_version >= PARKINGS_NAMED,
@@ -244,20 +247,20 @@ class QueueAdminMethods:
 
     # -- purge -------------------------------------------------------------------------------------------------------
 
-    def _purge_target(self, request: queue_pb2.PurgeRequest) -> Responders:
+    def _route_purge(self, request: queue_pb2.PurgeRequest) -> Responders:
         wanted = self._view.partitions(self._topic(request), request.partitions)
-        self._known_group(request)
-        self._groups.expect_sweeps()
-        return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)
+        self._requested_queue_group(request)
+        self._groups.expect_purge_support()
+        return _split_by_partition(request, wanted, REDRIVE_LIMIT_MS, self._merge_purge_responses)
 
     async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
-        partition, _, group = await self._leader(request)
+        partition, _, group = await self._resolve_group_on_leader(request)
         purged = await group.purge(context.cap_to_remaining(REDRIVE_LIMIT_MS))
         return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)
 
-    def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
+    def _merge_purge_responses(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
         try:
-            purged = sum(response.purged for response in complete(answers))
+            purged = sum(response.purged for response in all_responses_or_raise(answers))
         except RaftmqError as error:
             if successful_responses(answers):
                 error.outcome = Outcome.UNKNOWN  # other partitions are purged
@@ -266,7 +269,7 @@ class QueueAdminMethods:
 
     # -- seek --------------------------------------------------------------------------------------------------------
 
-    def _seek_target(self, request: queue_pb2.SeekGroupRequest) -> Responders:
+    def _route_seek(self, request: queue_pb2.SeekGroupRequest) -> Responders:
         wanted = self._view.partitions(self._topic(request), request.partitions)
         match request.WhichOneof("position"):
             case None:
@@ -280,22 +283,26 @@ class QueueAdminMethods:
                     "must be true to select this seek position: omit the field instead of setting it to false",
                     field=which,
                 )
-        self._known_group(request)
-        return _split(request, wanted, LIMIT_MS, partial(self._merge, queue_pb2.SeekGroupResponse))
+        self._requested_queue_group(request)
+        return _split_by_partition(
+            request, wanted, LIMIT_MS, partial(self._merge_responses, queue_pb2.SeekGroupResponse)
+        )
 
     async def seek(self, request: queue_pb2.SeekGroupRequest, context: CallContext) -> queue_pb2.SeekGroupResponse:
-        partition, record, group = await self._leader(request)
+        partition, record, group = await self._resolve_group_on_leader(request)
         if request.forget_record_ids:
-            self._view.expect_version(DUE_TIMES)
-        op = Seek(QueueId(record.id), await self._position(request, partition, context), request.forget_record_ids)
+            self._view.expect_cluster_version(DUE_TIMES)
+        op = Seek(
+            QueueId(record.id), await self._resolve_seek_offset(request, partition, context), request.forget_record_ids
+        )
         answer = await group.execute(op, context.cap_to_remaining(LIMIT_MS))
-        if not isinstance(answer, Sought):
+        if not isinstance(answer, SeekResult):
             raise _group_deleted_error(record)
         response = queue_pb2.SeekGroupResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, offset=answer.offset)
         return response
 
-    async def _position(
+    async def _resolve_seek_offset(
         self, request: queue_pb2.SeekGroupRequest, partition: PartitionRecord, context: CallContext
     ) -> Offset:
         local_partitions = self._view.local_partitions
@@ -311,21 +318,21 @@ class QueueAdminMethods:
 
     # -- resume ------------------------------------------------------------------------------------------------------
 
-    def _resume_target(self, request: queue_pb2.ResumeGroupRequest) -> Responders:
+    def _route_resume(self, request: queue_pb2.ResumeGroupRequest) -> Responders:
         wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
-        self._known_group(request)
-        return _split(request, wanted, LIMIT_MS, self._merge_resumed)
+        self._requested_queue_group(request)
+        return _split_by_partition(request, wanted, LIMIT_MS, self._merge_resume_responses)
 
     async def resume(
         self, request: queue_pb2.ResumeGroupRequest, context: CallContext
     ) -> queue_pb2.ResumeGroupResponse:
-        partition, record, group = await self._leader(request)
+        partition, record, group = await self._resolve_group_on_leader(request)
         answer = await group.execute(Resume(QueueId(record.id)), context.cap_to_remaining(LIMIT_MS))
         if isinstance(answer, Rejected):
             raise _group_deleted_error(record)
         return queue_pb2.ResumeGroupResponse(header=self._view.header(partition.group))
 
-    def _merge_resumed(self, answers: Answers[SubRequest, Any]) -> Message:
+    def _merge_resume_responses(self, answers: Answers[SubRequest, Any]) -> Message:
         merged = queue_pb2.ResumeGroupResponse(header=self._view.header())
         for part, answer in partial_answers(answers):
             if isinstance(answer, RaftmqError):
@@ -334,18 +341,18 @@ class QueueAdminMethods:
 
     # -- cancel ------------------------------------------------------------------------------------------------------
 
-    def _cancel_target(self, request: queue_pb2.CancelScheduledRequest) -> Target:
-        partition = self._partition(request)
-        expect_set(request, "offset")
+    def _route_cancel(self, request: queue_pb2.CancelScheduledRequest) -> LeaderTarget:
+        partition = self._requested_partition(request)
+        expect_fields_set(request, "offset")
         expect_at_most(OFFSET_MAX, request.offset, "offset")
         if request.group:
-            self._known_group(request)
-        return Target(partition.group, LIMIT_MS, request.no_forward)
+            self._requested_queue_group(request)
+        return LeaderTarget(partition.group, LIMIT_MS, request.no_forward)
 
     async def cancel(
         self, request: queue_pb2.CancelScheduledRequest, context: CallContext
     ) -> queue_pb2.CancelScheduledResponse:
-        partition = self._partition(request)
+        partition = self._requested_partition(request)
         topic = self._topic(request)
         records = [
             record
@@ -374,25 +381,25 @@ class QueueAdminMethods:
         """Return the request's topic. Raise UnknownTopic if it has a `topic_id` and the topic was recreated since."""
         return self._view.topic(request.topic, topic_id=getattr(request, "topic_id", 0))
 
-    def _partition(self, request: Any) -> PartitionRecord:
+    def _requested_partition(self, request: Any) -> PartitionRecord:
         topic = self._topic(request)
-        expect_set(request, "partition")
+        expect_fields_set(request, "partition")
         return self._view.partition(topic, request.partition)
 
-    def _known_group(self, request: Any) -> QueueGroupRecord:
+    def _requested_queue_group(self, request: Any) -> QueueGroupRecord:
         return self._groups.group(request.topic, request.group)
 
-    async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, GroupCalls]:
+    async def _resolve_group_on_leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, GroupCalls]:
         """Return the partition and the queue group that a request names, and the object through which the partition
         leader serves that queue group.
         """
         topic = self._topic(request)
-        number = request.partitions[0] if _has_list(request) else request.partition
+        number = request.partitions[0] if _has_partitions_field(request) else request.partition
         partition = self._view.partition(topic, number)
-        record = self._known_group(request)
+        record = self._requested_queue_group(request)
         return partition, record, await self._view.queues.group(partition.group, record)
 
-    def _merge(self, response_class: type[Any], answers: Answers[SubRequest, Any]) -> Any:
+    def _merge_responses(self, response_class: type[Any], answers: Answers[SubRequest, Any]) -> Any:
         """Merge the per-partition responses, reporting each error on its partition."""
         merged = response_class(header=self._view.header())
         for part, answer in partial_answers(answers):
@@ -403,7 +410,7 @@ class QueueAdminMethods:
         return merged
 
 
-def _has_list(request: Message) -> bool:
+def _has_partitions_field(request: Message) -> bool:
     """Return whether the request type has a `partitions` field instead of `partition`."""
     return "partitions" in request.DESCRIPTOR.fields_by_name
 
@@ -412,7 +419,7 @@ def _group_deleted_error(record: QueueGroupRecord) -> UnknownQueueGroup:
     return UnknownQueueGroup(f"group {record.name} was deleted meanwhile", field="group")
 
 
-def _split(
+def _split_by_partition(
     request: Any,
     partitions: Sequence[PartitionRecord],
     limit_ms: int,
@@ -420,7 +427,7 @@ def _split(
     until: Callable[[Any], bool] = never_stop,
 ) -> Responders:
     """Route a queue request to the leaders of `partitions`, with one copy of the request for each partition."""
-    has_list = _has_list(request)
+    has_list = _has_partitions_field(request)
     if has_list:
         del request.partitions[:]
 
@@ -432,20 +439,20 @@ def _split(
 
     if len(partitions) == 1:
         of_partition(request, partitions[0].partition)
-        return Target(partitions[0].group, limit_ms, amended=True)
+        return LeaderTarget(partitions[0].group, limit_ms, amended=True)
     parts = []
     for partition in partitions:
         part = deepcopy(request)
         of_partition(part, partition.partition)
-        parts.append(SubRequest(part, partition.partition, Target(partition.group, limit_ms)))
+        parts.append(SubRequest(part, partition.partition, LeaderTarget(partition.group, limit_ms)))
     return FanOut(parts, merge, limit_ms, until)
 
 
 def _redrive_limit_ms(request: queue_pb2.RedriveRequest) -> int:
-    return duration_ms(request, "timeout", REDRIVE_LIMIT_MS, low=1, high=CALL_MAX_MS)
+    return read_duration_ms(request, "timeout", REDRIVE_LIMIT_MS, low=1, high=CALL_MAX_MS)
 
 
-def _filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
+def _parse_dead_letter_filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
     if len(wanted.offsets) > OFFSETS_MAX:
         raise InvalidArgument(
             f"a filter may have at most {OFFSETS_MAX} offsets, but has {len(wanted.offsets)}", field="filter.offsets"
@@ -459,7 +466,7 @@ def _filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
     )
 
 
-def _check_keys(keys: Sequence[bytes]) -> None:
+def _check_idempotency_keys(keys: Sequence[bytes]) -> None:
     if not 1 <= len(keys) <= KEYS_MAX:
         raise InvalidArgument(f"a request must have 1 to {KEYS_MAX} keys, but has {len(keys)}", field="keys")
     for position, key in enumerate(keys):
@@ -473,7 +480,7 @@ def _check_keys(keys: Sequence[bytes]) -> None:
 # -- responses ---------------------------------------------------------------------------------------------------------
 
 
-def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
+def _queue_counts_to_proto(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
     group_counts = depth.counts
     unseen = depth.unseen
     if group_counts is None:
@@ -521,7 +528,7 @@ def peeked_to_proto(peeked: PeekedRecord) -> queue_pb2.PeekedMessage:
         failures=peeked.failures,
         append_time_ms=peeked.append_time_ms,
         worker=peeked.worker,
-        remaining=None if peeked.remaining_ms is None else milliseconds(peeked.remaining_ms),
+        remaining=None if peeked.remaining_ms is None else duration_from_ms(peeked.remaining_ms),
         reason=peeked.reason,
         error=peeked.error,
         redrives=peeked.redrives,

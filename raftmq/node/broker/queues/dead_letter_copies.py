@@ -27,19 +27,19 @@ from raftmq.core.records.batch import (
     PRIORITY_MAX,
     RECORD_HEADERS_MAX,
     TIMESTAMP_MAX_MS,
+    build_batch,
     make_batch,
     partition_for_key,
-    seal_batch,
 )
-from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, Seals
+from raftmq.core.records.header_signatures import DEAD_LETTER_SEAL, HeaderSigner
 from raftmq.core.records.headers import (
     DEAD_LETTER_PREFIX,
     KAFKA_DEAD_LETTER_PREFIX,
     OTHER_HEADERS,
     ROUTING_KEY,
     Header,
-    describe_headers,
     headers_of,
+    pack_headers_as_json,
     split_long_value,
 )
 from raftmq.errors import InvalidArgument, PreconditionFailed, Unroutable
@@ -89,16 +89,16 @@ class DeadLetter:
     """When the original record was appended, in milliseconds since the Unix epoch."""
 
 
-class Copies:
+class CopyBuilder:
     """Builds the copies of one queue group's dead letters, and routes them to its dead-letter topic or exchange."""
 
-    def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router, seals: Seals) -> None:
+    def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router, seals: HeaderSigner) -> None:
         self._topic = topic.name
-        self._group = group.name
+        self._queue_group_name = group.name
         self._settings = group.settings
-        self._about_bytes = ABOUT_BYTES + KAFKA_HEADERS_BYTES * group.settings.is_share
+        self._header_overhead_bytes = ABOUT_BYTES + KAFKA_HEADERS_BYTES * group.settings.is_share
         self._router = router
-        self._seals = seals
+        self._header_signer = seals
 
     def targets(self, letter: DeadLetter) -> tuple[str, ...]:
         """Return the topics to which a dead letter must be copied. There is always at least one.
@@ -117,24 +117,24 @@ class Copies:
             topics = self._router.route(exchange, key, headers).raise_if_refused().topics
             if not topics:
                 raise Unroutable(f"no binding of exchange {exchange} matches the routing key {key[:255]!r}")
-        path = self._path(letter)
+        path = self._visited_topics(letter)
         if not (further := tuple([topic for topic in topics if topic not in path])):
             raise PreconditionFailed(f"the message would be dead-lettered in a cycle through {', '.join(path)[:500]}")
         return further
 
-    def _path(self, letter: DeadLetter) -> list[str]:
+    def _visited_topics(self, letter: DeadLetter) -> list[str]:
         if letter.reason not in UNWORKED:
             return []
         before = next((header.value for header in letter.record.headers if header.name == PATH), b"")
-        if not before or not self._is_authentic(letter):
+        if not before or not self._has_trusted_headers(letter):
             return [self._topic]
         return [*filter(None, before.decode(errors="replace").split(",")), self._topic]
 
-    def _is_authentic(self, letter: DeadLetter) -> bool:
+    def _has_trusted_headers(self, letter: DeadLetter) -> bool:
         """Return whether the dead-letter headers already on a message were signed by a node, rather than set by a
         client.
         """
-        return self._seals.is_trusted(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
+        return self._header_signer.is_trusted(DEAD_LETTER_SEAL, letter.record, letter.append_time_ms)
 
     def can_share_request(self, letter: DeadLetter) -> bool:
         """Return whether a dead letter's copy may be sent in the same produce request as other copies.
@@ -158,7 +158,7 @@ class Copies:
             run = list[DeadLetter]()
             size = PLAIN_ROOM
             for letter in together:
-                more = letter.record.ByteSize() + len(letter.error.encode()) + self._about_bytes
+                more = letter.record.ByteSize() + len(letter.error.encode()) + self._header_overhead_bytes
                 if run and (not shares or size + more > batch_bytes):
                     yield run
                     run = []
@@ -179,11 +179,11 @@ class Copies:
         digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
         message_id = f"{run[0].message_id}+{digest}"
         count = 1 if topic is None else len(topic.partitions)
-        records = [self._copy(letter, self._origin_headers(letter)) for letter in run]
+        records = [self._build_record(letter, self._origin_headers(letter)) for letter in run]
         anywhere = {partition_for_key(message_id.encode(), count): range(len(records))}
         return [
             broker_pb2.ProduceRequest(
-                topic=name, partition=partition, batch=_batch([records[at] for at in positions], message_id)
+                topic=name, partition=partition, batch=_build_batch([records[at] for at in positions], message_id)
             )
             for partition, positions in (positions_by_partition(records, count) or anywhere).items()
         ]
@@ -196,7 +196,7 @@ class Copies:
         """
         message_id = letter.message_id
         plain = broker_pb2.ProduceRequest(
-            topic=name, records=[self._copy(letter, self._origin_headers(letter))], message_id=message_id
+            topic=name, records=[self._build_record(letter, self._origin_headers(letter))], message_id=message_id
         )
         if topic is None or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
             return plain
@@ -209,7 +209,7 @@ class Copies:
             ((), message_id),
             ((), ""),
         ):
-            batch = make_batch([self._copy(letter, headers)], message_id=known_by, codec=types_pb2.CODEC_ZSTD)
+            batch = make_batch([self._build_record(letter, headers)], message_id=known_by, codec=types_pb2.CODEC_ZSTD)
             if batch.header.ByteSize() + len(batch.records) <= topic.settings.max_batch_bytes:
                 return broker_pb2.ProduceRequest(topic=name, partition=partition, batch=batch)
         return plain  # it will be refused, and that is logged
@@ -219,7 +219,7 @@ class Copies:
             ("topic", self._topic),
             ("partition", letter.partition),
             ("offset", letter.offset),
-            ("group", self._group),
+            ("group", self._queue_group_name),
             ("reason", letter.reason),
             ("error", letter.error),
             ("attempts", letter.attempts),
@@ -234,7 +234,7 @@ class Copies:
         )
         return [(KAFKA_DEAD_LETTER_PREFIX + name, str(value)) for name, value in about]
 
-    def _copy(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
+    def _build_record(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
         """Build the record that is sent to a dead-letter topic: the original message with the dead-letter headers in
         `about`, and without its delivery schedule and expiry.
 
@@ -253,16 +253,18 @@ class Copies:
         added = [(DEAD_LETTER_PREFIX + name, str(value)) for name, value in about]
         if settings.is_share and len(about) > ORIGIN_HEADERS:
             added += self._kafka_headers(letter)
-        if path := self._path(letter):
+        if path := self._visited_topics(letter):
             added.append((PATH, ",".join(path)))
         if settings.dead_letter_routing_key:
             added.append((ROUTING_KEY, settings.dead_letter_routing_key))
-        for name, value in self._kept_headers(letter, RECORD_HEADERS_MAX - len(added) - bool(self._seals.secret)):
+        for name, value in self._kept_headers(
+            letter, RECORD_HEADERS_MAX - len(added) - bool(self._header_signer.secret)
+        ):
             record.headers.add(name=name, value=value)
         for name, text in added:
             record.headers.add(name=name, value=text.encode())
         if about:  # otherwise the seal would make the origin of an earlier parking look like this one's
-            self._seals.add(DEAD_LETTER_SEAL, record)
+            self._header_signer.add(DEAD_LETTER_SEAL, record)
         return record
 
     def _kept_headers(self, letter: DeadLetter, count_max: int) -> list[Header]:
@@ -271,7 +273,7 @@ class Copies:
         Long values are split. Headers that a record cannot have, and forged ones, are listed in `OTHER_HEADERS`.
         """
         settings = self._settings
-        is_authentic = self._is_authentic(letter)
+        is_authentic = self._has_trusted_headers(letter)
         replaced = [DEAD_LETTER_PREFIX] if settings.dead_letter_exchange else [PATH, DEAD_LETTER_SEAL]
         prefixes = (*replaced, KAFKA_DEAD_LETTER_PREFIX) if settings.is_share else tuple(replaced)
         kept = list[Header]()
@@ -286,10 +288,10 @@ class Copies:
                 kept += [(name, piece) for piece in pieces]
             else:
                 other.append((name, value))
-        return [*kept, (OTHER_HEADERS, describe_headers(other, OTHER_HEADERS_BYTES))] if other else kept
+        return [*kept, (OTHER_HEADERS, pack_headers_as_json(other, OTHER_HEADERS_BYTES))] if other else kept
 
 
-def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
+def _build_batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
     """Build a record batch from dead-letter copies, without validating them: they are known to be within all limits."""
     header = types_pb2.BatchHeader(
         count=len(copies),
@@ -298,4 +300,4 @@ def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.Rec
         message_id=message_id,
         priority=max(record.priority for record in copies),
     )
-    return seal_batch(header, types_pb2.RecordSet(records=copies).SerializeToString())
+    return build_batch(header, types_pb2.RecordSet(records=copies).SerializeToString())

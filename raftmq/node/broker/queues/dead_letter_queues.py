@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.virtual_hosts import local_name, sibling_name
+from raftmq.common.virtual_hosts import local_name, name_in_same_vhost
 from raftmq.core.exchanges import Router
 from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -53,7 +53,7 @@ class DeadLetterQueues:
     def _destinations(self, exchange: str, key: str) -> Iterable[str]:
         exchanges = self.image.exchanges
         if local_name(exchange) == AMQP_DEFAULT_EXCHANGE and exchange not in exchanges:
-            return (sibling_name(exchange, key),) if key else ()
+            return (name_in_same_vhost(exchange, key),) if key else ()
         may_use_headers = (ExchangeKind.HEADERS, ExchangeKind.CONSISTENT_HASH)
         if key and exchange in exchanges and exchanges[exchange].kind not in may_use_headers:
             return self._router.route(exchange, key).topics

@@ -4,7 +4,8 @@
                                            or the topics of an exchange
 
 A queue group has one task per partition while it has messages to send. The leader wakes it when messages are
-dead-lettered, and on election if some already are. Messages are sent in offset order (``Copies.split_into_batches``).
+dead-lettered, and on election if some already are. Messages are sent in offset order
+(``CopyBuilder.split_into_batches``).
 
 Delivery is at least once: if a leader fails midway, its successor sends the copy again with the same id. A message that
 cannot be copied stays in its queue group as a dead letter and is retried without blocking later ones. It is logged, and
@@ -27,14 +28,14 @@ from raftmq.core.exchanges import Router
 from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import Routed
+from raftmq.core.partition.queues.commands import MarkDeadLettersRouted
 from raftmq.core.partition.queues.delivery_state import RecordState
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import DataLoss, RaftmqError, Unroutable
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.queues.dead_letter_copies import Copies
+from raftmq.node.broker.queues.dead_letter_copies import CopyBuilder
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.peek import PeekedRecord, PeekRequest, peek, routed_dead_letters
@@ -60,15 +61,15 @@ offered again later. Raising RaftmqError means that none was delivered.
 _log = structlog.get_logger(__name__)
 
 
-class DeadLetters:
+class DeadLetterCopier:
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._dispatcher = dispatcher
         self._router = Router({})
-        self._woken: dict[tuple[GroupId, QueueId], asyncio.Event] = {}
+        self._wakeup_events: dict[tuple[GroupId, QueueId], asyncio.Event] = {}
         """One event per running or pending task. It is set while there may be messages that the task has not seen."""
-        self._new: asyncio.Queue[tuple[GroupId, QueueId]] = asyncio.Queue()
-        self._logged: set[int] = set()
+        self._tasks_to_start: asyncio.Queue[tuple[GroupId, QueueId]] = asyncio.Queue()
+        self._recently_logged_groups: set[int] = set()
         """The queue groups whose failure was logged in the last `LOG_INTERVAL_S`."""
         self.carrier: Callable[[TopicRecord, QueueGroupRecord], Carrier | None] | None = None
         """Returns a carrier that replaces the default delivery for a group with a ``dead_letter_exchange``, or None."""
@@ -80,23 +81,23 @@ class DeadLetters:
 
     def wake(self, partition: GroupId, queue: QueueId) -> None:
         """Start or wake the task that copies a queue group's dead letters in a partition that this node leads."""
-        if (partition, queue) not in self._woken:
-            self._new.put_nowait((partition, queue))
-        self._woken.setdefault((partition, queue), asyncio.Event()).set()
+        if (partition, queue) not in self._wakeup_events:
+            self._tasks_to_start.put_nowait((partition, queue))
+        self._wakeup_events.setdefault((partition, queue), asyncio.Event()).set()
 
     async def run(self) -> None:
         """Forward dead letters until cancelled. An unresponsive destination topic does not delay other queue groups."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                partition, queue = await self._new.get()
-                tasks.create_task(self._copy_all(partition, queue), name=f"dead-letters-{queue}")
+                partition, queue = await self._tasks_to_start.get()
+                tasks.create_task(self._copy_until_drained(partition, queue), name=f"dead-letters-{queue}")
 
-    async def _copy_all(self, partition: GroupId, queue: QueueId) -> None:
+    async def _copy_until_drained(self, partition: GroupId, queue: QueueId) -> None:
         """Keep copying a queue group's dead letters to their dead-letter topics, and retry failures, until none are
         left or this node no longer leads the partition.
         """
         loop = asyncio.get_running_loop()
-        woken = self._woken[partition, queue]
+        woken = self._wakeup_events[partition, queue]
         stuck = OffsetSet()
         stuck_since = None
         try:
@@ -116,7 +117,7 @@ class DeadLetters:
                     stuck = OffsetSet()
                     stuck_since = None
         finally:
-            del self._woken[partition, queue]
+            del self._wakeup_events[partition, queue]
 
     async def copy(self, partition: GroupId, queue: QueueId, stuck: OffsetSet) -> bool | None:
         """Copy a queue group's dead letters in one partition to their dead-letter topics. Offsets in `stuck` are
@@ -155,9 +156,11 @@ class DeadLetters:
             leader, PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck)
         )
         if group.settings.is_share and (gone := [parked.offset for parked in parked_messages if parked.is_gone]):
-            await leader.execute(Routed(leader.queue, gone, remove=True), self.limit_ms)  # removed while in flight
+            await leader.execute(
+                MarkDeadLettersRouted(leader.queue, gone, remove=True), self.limit_ms
+            )  # removed while in flight
             return True
-        letters = [_letter(partition, group, parked) for parked in parked_messages if parked.record is not None]
+        letters = [_to_dead_letter(partition, group, parked) for parked in parked_messages if parked.record is not None]
         if unreadable := len(parked_messages) - len(letters):
             self._log_failure(
                 group, DataLoss(f"{unreadable} dead letters of partition {partition.partition} cannot be read")
@@ -171,7 +174,9 @@ class DeadLetters:
             # A message that was redriven and parked again meanwhile needs another copy. The ticks detect that.
             has_ticks = self._view.image.cluster_version >= PARKINGS_NAMED
             ticks = [letter.parked_tick for letter in copied] if has_ticks else []
-            await leader.execute(Routed(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms)
+            await leader.execute(
+                MarkDeadLettersRouted(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms
+            )
         else:
             await pause()  # nothing may have awaited and a million more may follow
         if group.settings.dead_letter_remove:
@@ -190,7 +195,9 @@ class DeadLetters:
         while copied := routed_dead_letters(leader, REMOVE_STEP):
             offsets = [parked.offset for parked in copied]
             ticks = [parked.parked_tick for parked in copied]
-            await leader.execute(Routed(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms)
+            await leader.execute(
+                MarkDeadLettersRouted(leader.queue, offsets, remove=True, parked_ticks=ticks), self.limit_ms
+            )
 
     async def _deliver_copies(
         self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]
@@ -216,7 +223,7 @@ class DeadLetters:
         image = self._view.image
         if group.settings.dead_letter_exchange and image.exchanges is not self._router.exchanges:
             self._router = Router(image.exchanges, self._router)
-        copies = Copies(topic, group, self._router, image.users.seals)
+        copies = CopyBuilder(topic, group, self._router, image.users.seals)
         routed: dict[tuple[str, ...], list[DeadLetter]] = {}
         for letter in letters:
             try:
@@ -228,7 +235,7 @@ class DeadLetters:
         return [letter.offset in safe for letter in letters]
 
     async def _send_all(
-        self, group: QueueGroupRecord, copies: Copies, names: Sequence[str], letters: list[DeadLetter]
+        self, group: QueueGroupRecord, copies: CopyBuilder, names: Sequence[str], letters: list[DeadLetter]
     ) -> set[int]:
         """Send copies to all of the topics `names`, and return the offsets that every topic acknowledged.
 
@@ -241,7 +248,9 @@ class DeadLetters:
         for in_order, together in groupby(
             copies.split_into_batches(letters, limit), lambda run: copies.can_share_request(run[0])
         ):
-            for at_once in _batch_steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
+            for at_once in _concurrent_batch_groups(
+                together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key
+            ):
                 calls = [(name, run) for run in at_once for name in names]
                 errors = await asyncio.gather(*(self._send(group, copies, name, run) for name, run in calls))
                 failed = {run[0].offset for (_, run), error in zip(calls, errors, strict=True) if error}
@@ -251,7 +260,7 @@ class DeadLetters:
         return safe
 
     async def _send(
-        self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
+        self, group: QueueGroupRecord, copies: CopyBuilder, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
         """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
         for request in copies.requests(name, self._view.image.topics.get(name), run):
@@ -263,14 +272,16 @@ class DeadLetters:
         return None
 
     def _log_failure(self, group: QueueGroupRecord, error: RaftmqError) -> None:
-        if group.id not in self._logged:
-            self._logged.add(group.id)
-            asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._logged.discard, group.id)
+        if group.id not in self._recently_logged_groups:
+            self._recently_logged_groups.add(group.id)
+            asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._recently_logged_groups.discard, group.id)
             target = group.settings.dead_letter_topic or group.settings.dead_letter_exchange
             _log.warning("dead letters wait", queue=group.name, to=target, reason=error.reason, detail=error.message)
 
 
-def _batch_steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
+def _concurrent_batch_groups(
+    runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool
+) -> Iterator[list[list[DeadLetter]]]:
     """Yield the batches of dead letters (`runs`) in order, in lists of at most `most` that can be sent concurrently.
 
     With `by_key`, runs yielded together share no key.
@@ -289,7 +300,7 @@ def _batch_steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -
         yield step
 
 
-def _letter(partition: PartitionRecord, group: QueueGroupRecord, parked: PeekedRecord) -> DeadLetter:
+def _to_dead_letter(partition: PartitionRecord, group: QueueGroupRecord, parked: PeekedRecord) -> DeadLetter:
     assert parked.record is not None
     message_id = f"dead-letter-{group.id}-{partition.group}-{parked.offset}-{parked.parked_tick}"
     return DeadLetter(

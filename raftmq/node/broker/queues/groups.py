@@ -12,8 +12,14 @@ from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHandler, Target, controller_handler, unary
-from raftmq.node.broker.dispatch.request_validation import expect_named
+from raftmq.node.broker.dispatch.method_table import (
+    DECISION_LIMIT_MS,
+    LeaderTarget,
+    MethodHandler,
+    controller_handler,
+    unary,
+)
+from raftmq.node.broker.dispatch.request_validation import expect_non_empty
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import queue_pb2
@@ -25,7 +31,7 @@ class QueueGroupMethods:
 
     def entries(self) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.SET_GROUP, self.set_group, target=self._set_target),
+            unary(rpc_methods.SET_GROUP, self.set_group, target=self._route_set_group),
             controller_handler(rpc_methods.DELETE_GROUP, self.delete_group, topic="topic", group="group"),
             unary(rpc_methods.LIST_GROUPS, self.list_groups),
         ]
@@ -46,9 +52,9 @@ class QueueGroupMethods:
             raise NotReady("this node has not yet received the current queue groups from the controller")
         raise UnknownQueueGroup(f"topic {record.name} has no queue group {name[:NAME_SHOWN]!r}", field="group")
 
-    def expect_sweeps(self) -> None:
+    def expect_purge_support(self) -> None:
         """Raise ClusterTooOld unless the cluster version supports purging queues and per-message lease deadlines."""
-        self._view.expect_version(SWEEPS)
+        self._view.expect_cluster_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
         info = queue_pb2.QueueGroupInfo(
@@ -62,15 +68,15 @@ class QueueGroupMethods:
 
     # -- methods -----------------------------------------------------------------------------------------------------
 
-    def _set_target(self, request: queue_pb2.SetGroupRequest) -> Target:
+    def _route_set_group(self, request: queue_pb2.SetGroupRequest) -> LeaderTarget:
         self._view.topic(request.topic)
-        check_settings(settings_of(request.settings))
-        expect_named(request, group="group")
-        return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+        check_settings(settings_from_proto(request.settings))
+        expect_non_empty(request, group="group")
+        return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
         groups = self._view.controller.queue_groups
-        settings = settings_of(request.settings)
+        settings = settings_from_proto(request.settings)
         if not request.settings.kind and (existing_group := groups.find_group(request.topic, request.group)):
             settings = replace(
                 settings, kind=existing_group.settings.kind
@@ -105,7 +111,7 @@ class QueueGroupMethods:
         )
 
 
-def settings_of(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
+def settings_from_proto(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
     """Return a request's settings, with defaults for unset fields.
 
     Raises InvalidArgument for an unknown enum value. ``check_settings`` validates the numbers.
@@ -119,5 +125,5 @@ def settings_of(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
 
 def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
     message = queue_pb2.QueueGroupSettings()
-    QUEUE_GROUP_SETTINGS.write(QUEUE_GROUP_SETTINGS.complete(settings), message)
+    QUEUE_GROUP_SETTINGS.write(QUEUE_GROUP_SETTINGS.to_full_dict(settings), message)
     return message

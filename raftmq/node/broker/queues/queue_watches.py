@@ -26,7 +26,7 @@ class QueueWatches(PartitionWatches):
         super().__init__(view.replicas)
         self._view = view
         self._forwarder = forwarder
-        self.peer_methods = WATCH_QUEUE.handled_by(self._handle)
+        self.peer_methods = WATCH_QUEUE.handled_by(self._wait_until_not_idle)
 
     def watch(self, topic: TopicRecord, partition: PartitionRecord, group: QueueGroupRecord) -> None:
         """Watch a partition under the key ``group.id``."""
@@ -41,14 +41,16 @@ class QueueWatches(PartitionWatches):
             return True
         node = leader[0]
         if node == self._view.controller.node_id:
-            response = await self._handle(request, WATCH_MS)
+            response = await self._wait_until_not_idle(request, WATCH_MS)
         else:
             response = await WATCH_QUEUE.call(
                 partial(self._forwarder.forward_own_call, node), request, WATCH_MS + MARGIN_MS
             )
         return response.ready > 0
 
-    async def _handle(self, request: queue_pb2.ReceiveRequest, timeout_ms: int) -> queue_pb2.ReceiveResponse:
+    async def _wait_until_not_idle(
+        self, request: queue_pb2.ReceiveRequest, timeout_ms: int
+    ) -> queue_pb2.ReceiveResponse:
         """Wait, as the partition's leader, until the group is not idle."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)

@@ -33,19 +33,19 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, check_group_name
 from raftmq.core.partition.queues.commands import SECRET_BYTES, SettleKind, Status
 from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.fan_out import Answers, complete, successful_responses
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most
+from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise, successful_responses
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import expect_at_most, read_duration_ms
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WAIT_MIN_MS
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.queues.waiting_receive import WaitingReceive
-from raftmq.node.queues.lease_grace import node_of
+from raftmq.node.queues.lease_grace import node_of_amqp_worker
 from raftmq.node.queues.request_types import DeliveryToken, ReceiveRequest, ReceiveResult, SettleRequest
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
@@ -77,7 +77,7 @@ def pack_token(partition: int, lease: int, offset: int, secret: bytes) -> bytes:
     return _TOKEN.pack(TOKEN_VERSION, partition, lease, offset, secret)
 
 
-def partition_of(token: bytes, position: int, field: str = "tokens") -> PartitionId:
+def partition_of_token(token: bytes, position: int, field: str = "tokens") -> PartitionId:
     """Return the partition of the token at `position` in a request. Raises InvalidArgument if it is malformed."""
     if len(token) != _TOKEN.size or token[0] != TOKEN_VERSION:
         raise InvalidArgument("the delivery token is malformed", field=f"{field}[{position}]")
@@ -106,7 +106,7 @@ def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
     return PartitionId(partition) if version == TOKEN_VERSION else None
 
 
-def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
+def add_token_statuses(response: Any, statuses: Sequence[Status]) -> None:
     """Add the statuses of a request's tokens to its response, by position."""
     if _SUCCESS.issuperset(statuses):
         return
@@ -137,29 +137,29 @@ class ReceiveMethod:
         self._dispatcher = dispatcher
         self._rng = rng
         self._groups = groups
-        self._turns: dict[tuple[str, str], int] = {}
+        self._round_robin_counters: dict[tuple[str, str], int] = {}
 
     def entries(self) -> list[MethodHandler]:
         return [unary(rpc_methods.RECEIVE, self.receive, target=self.target)]
 
-    def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
+    def target(self, request: queue_pb2.ReceiveRequest) -> LeaderTarget | None:
         """Validate `request` and route it to the partition leader. Return None if any partition will do."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         check_group_name(request.group)
         check(request)
         if request.only_existing_group:
             self._groups.group(request.topic, request.group)
-        limit_ms = _limit_ms(request)
+        limit_ms = _call_time_limit_ms(request)
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
             _check_acks(request)
-            return Target(partition.group, limit_ms, request.no_forward)
+            return LeaderTarget(partition.group, limit_ms, request.no_forward)
         if request.no_forward:
             raise InvalidArgument("a partition is required when no_forward is set", field="partition")
         if len(topic.partitions) == 1:
             request.partition = 0
             _check_acks(request)
-            return Target(topic.partitions[0].group, limit_ms, amended=True)
+            return LeaderTarget(topic.partitions[0].group, limit_ms, amended=True)
         if request.attempt_id:
             raise InvalidArgument("a partition is required when attempt_id is set", field="partition")
         if request.acks:
@@ -175,13 +175,13 @@ class ReceiveMethod:
         if topic.mirror_source and not request.leave:
             return await self._wait_for_promotion(request, context)
         if not request.HasField("partition"):
-            context = context.with_time_limit(_limit_ms(request))
-            response = await self._from_any(topic, request, context)
+            context = context.with_time_limit(_call_time_limit_ms(request))
+            response = await self._receive_from_any_partition(topic, request, context)
             if request.fill and response.messages and not response.is_suspect:
-                await self._fill(topic, request, response, context)
+                await self._top_up_from_other_partitions(topic, request, response, context)
             return response
         partition = self._view.partition(topic, request.partition)
-        group = await self._group(request, context)
+        group = await self._find_or_create_group(request, context)
         if group is None:
             return queue_pb2.ReceiveResponse(header=self._view.header(partition.group))
         asked = ReceiveRequest(
@@ -209,13 +209,13 @@ class ReceiveMethod:
         if not (received.deliveries or asked.wait_ms or asked.leaves or acks):
             # A deposed leader that does not know it yet would wrongly report an empty queue.
             await self._view.replicas.barrier(partition.group, limit_ms)
-        response = self._answer(request.partition, received, self._view.header(partition.group))
+        response = self._build_response(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
         # Quotas delay the messages of a stream, whereas they reject a unary call.
         response.offers_stream = not (context.forwarded or self._dispatcher.quotas.active)
         if received.acked is not None:
             response.acked.SetInParent()
-            add_statuses(response.acked, received.acked)
+            add_token_statuses(response.acked, received.acked)
         return response
 
     def _is_from_older_amqp_node(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> bool:
@@ -224,7 +224,7 @@ class ReceiveMethod:
             context.forwarded
             and request.group == AMQP
             and self._dispatcher.cluster_version < LEASE_GRACE_FLAG
-            and node_of(request.worker) is not None
+            and node_of_amqp_worker(request.worker) is not None
         )
 
     async def _wait_for_promotion(
@@ -240,7 +240,9 @@ class ReceiveMethod:
                     await controller.change()
         return queue_pb2.ReceiveResponse(header=self._view.header())
 
-    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
+    async def _find_or_create_group(
+        self, request: queue_pb2.ReceiveRequest, context: CallContext
+    ) -> QueueGroupRecord | None:
         """Return the queue group of a Receive request, creating it if needed. Return None if the group does not exist
         and the request only announces that the worker is leaving.
         """
@@ -253,7 +255,7 @@ class ReceiveMethod:
         return await groups.ensure(request.topic, request.group, context.cap_to_remaining(LIMIT_MS))
 
     @staticmethod
-    def _answer(partition: int, received: ReceiveResult, header: Any) -> queue_pb2.ReceiveResponse:
+    def _build_response(partition: int, received: ReceiveResult, header: Any) -> queue_pb2.ReceiveResponse:
         # Setting fields in place is faster than passing them as arguments. An argument that is a message, such as a
         # record or a duration from `milliseconds`, would be copied once more.
         response = queue_pb2.ReceiveResponse(header=header, ready=received.ready, is_suspect=received.is_suspect)
@@ -274,15 +276,15 @@ class ReceiveMethod:
 
     # -- any partition -----------------------------------------------------------------------------------------------
 
-    async def _from_any(
+    async def _receive_from_any_partition(
         self, topic: TopicRecord, request: queue_pb2.ReceiveRequest, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Receive from the first partition that has messages. If all partitions fail, raise one of their errors."""
         wait_ms = 0 if request.leave else context.wait_ms(max_wait_ms(request))
-        if len(self._turns) >= TURNS_MAX:
-            self._turns.clear()  # clients may name any number of groups
-        turn = self._turns.get((request.topic, request.group), 0)
-        self._turns[request.topic, request.group] = turn + 1
+        if len(self._round_robin_counters) >= TURNS_MAX:
+            self._round_robin_counters.clear()  # clients may name any number of groups
+        turn = self._round_robin_counters.get((request.topic, request.group), 0)
+        self._round_robin_counters[request.topic, request.group] = turn + 1
         count = len(topic.partitions)
         order = [(turn + step) % count for step in range(count)]
         group = self._view.controller.queue_groups.find_group(topic.name, request.group)
@@ -293,7 +295,7 @@ class ReceiveMethod:
                 return await waiting.run(order, wait_ms, context, connections, yields=request.worker_priority < 0)
             finally:
                 for surplus in waiting.abandon():
-                    release_unused(self._dispatcher, request, surplus)
+                    release_undelivered_messages(self._dispatcher, request, surplus)
         errors: list[RaftmqError] = []
         at_once = replace(context, wait_for_leader=False)
         for number in order:
@@ -308,9 +310,9 @@ class ReceiveMethod:
             return answer
         if len(errors) == count and not any(may_route_again(error, reads=False) for error in errors):
             raise errors[0]
-        return await self._receive_first(request, order, wait_ms, context)
+        return await self._long_poll_all_partitions(request, order, wait_ms, context)
 
-    async def _fill(
+    async def _top_up_from_other_partitions(
         self,
         topic: TopicRecord,
         request: queue_pb2.ReceiveRequest,
@@ -326,7 +328,7 @@ class ReceiveMethod:
         size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
         if not shares or size <= 0:
             return
-        parts = [self._request_for(request, number, 0) for number in shares]
+        parts = [self._request_for_partition(request, number, 0) for number in shares]
         for part in parts:
             part.max_messages = shares[part.partition]
             part.max_bytes = size
@@ -338,9 +340,9 @@ class ReceiveMethod:
                 *(self._dispatcher.call(rpc_methods.RECEIVE, part, at_once) for part in parts), return_exceptions=True
             )
         except asyncio.CancelledError:
-            release_unused(self._dispatcher, request, response)
+            release_undelivered_messages(self._dispatcher, request, response)
             for part in parts:
-                release_unused(self._dispatcher, part, None)
+                release_undelivered_messages(self._dispatcher, part, None)
             raise
         for answer in answers:
             if isinstance(answer, RaftmqError):
@@ -350,7 +352,7 @@ class ReceiveMethod:
             response.ready += answer.ready
             is_too_large = response.ByteSize() + answer.ByteSize() > BYTES_MAX  # each has a first message of any size
             if is_too_large or answer.is_suspect:
-                release_unused(self._dispatcher, request, answer)
+                release_undelivered_messages(self._dispatcher, request, answer)
             elif answer.messages:
                 response.messages.extend(answer.messages)
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
@@ -372,15 +374,15 @@ class ReceiveMethod:
     ) -> queue_pb2.ReceiveResponse:
         """Receive messages from one partition. If this is cancelled, they are released."""
         dispatcher = self._dispatcher
-        asked = self._request_for(request, partition, wait_ms)
+        asked = self._request_for_partition(request, partition, wait_ms)
         try:
             answer = await dispatcher.call(rpc_methods.RECEIVE, asked, context)
         except asyncio.CancelledError:
-            release_unused(dispatcher, asked, None)
+            release_undelivered_messages(dispatcher, asked, None)
             raise
         return answer
 
-    async def _receive_first(
+    async def _long_poll_all_partitions(
         self, request: queue_pb2.ReceiveRequest, order: list[int], wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Long-poll all partitions, and return the first response with messages.
@@ -388,7 +390,7 @@ class ReceiveMethod:
         Messages leased by the others are released.
         """
         dispatcher = self._dispatcher
-        parts = [SubRequest(self._request_for(request, number, wait_ms)) for number in order]
+        parts = [SubRequest(self._request_for_partition(request, number, wait_ms)) for number in order]
         unanswered = {part.request.partition: part.request for part in parts}
 
         def merge(answers: Answers[SubRequest, queue_pb2.ReceiveResponse]) -> queue_pb2.ReceiveResponse:
@@ -397,18 +399,20 @@ class ReceiveMethod:
             responses = successful_responses(answers)
             with_messages = [answer for answer in responses if answer.messages]
             for surplus in with_messages[1:]:
-                release_unused(dispatcher, request, surplus)
-            return (with_messages or responses or complete(answers))[0]
+                release_undelivered_messages(dispatcher, request, surplus)
+            return (with_messages or responses or all_responses_or_raise(answers))[0]
 
         try:
-            plan = FanOut(parts, merge, _limit_ms(request), until=_has_messages)
+            plan = FanOut(parts, merge, _call_time_limit_ms(request), until=_has_messages)
             response: queue_pb2.ReceiveResponse = await dispatcher.fan_out(rpc_methods.RECEIVE, plan, context)
             return response
         finally:
             for cancelled in unanswered.values():
-                release_unused(dispatcher, cancelled, None)
+                release_undelivered_messages(dispatcher, cancelled, None)
 
-    def _request_for(self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
+    def _request_for_partition(
+        self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int
+    ) -> queue_pb2.ReceiveRequest:
         asked = queue_pb2.ReceiveRequest()
         asked.CopyFrom(request)
         asked.partition = partition
@@ -426,7 +430,7 @@ def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:
     return not isinstance(answer, RaftmqError) and bool(answer.messages)
 
 
-_background = BackgroundTasks("queue-release", log_bug)
+_background = BackgroundTasks("queue-release", log_task_failure)
 
 
 def in_background(work: Callable[[], Awaitable[object]]) -> None:
@@ -441,7 +445,7 @@ def in_background(work: Callable[[], Awaitable[object]]) -> None:
     _background.spawn(attempt())
 
 
-def release_unused(
+def release_undelivered_messages(
     dispatcher: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
 ) -> None:
     """Release leased messages that the client will not get.
@@ -484,7 +488,7 @@ def check(request: queue_pb2.ReceiveRequest) -> None:
         raise InvalidArgument(f"the worker name must have at most {WORKER_BYTES_MAX} bytes", field="worker")
     if len(request.attempt_id.encode()) > ATTEMPT_ID_BYTES_MAX:
         raise InvalidArgument(f"attempt_id must have at most {ATTEMPT_ID_BYTES_MAX} bytes", field="attempt_id")
-    if request.lease_grace and node_of(request.worker) is None:
+    if request.lease_grace and node_of_amqp_worker(request.worker) is None:
         raise InvalidArgument("lease_grace is only for the AMQP consumers of a node", field="lease_grace")
     lease_ms_of(request, 0)
     max_wait_ms(request)
@@ -499,17 +503,17 @@ def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
     if common_partition(request.acks) == request.partition:
         return
     for position, token in enumerate(request.acks):
-        if partition_of(token, position, "acks") != request.partition:
+        if partition_of_token(token, position, "acks") != request.partition:
             raise InvalidArgument("the delivery token belongs to another partition", field=f"acks[{position}]")
 
 
-max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
+max_wait_ms = partial(read_duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
 
 
-def _limit_ms(request: queue_pb2.ReceiveRequest) -> int:
+def _call_time_limit_ms(request: queue_pb2.ReceiveRequest) -> int:
     return max_wait_ms(request) + LIMIT_MS + LEADER_WAIT_MS
 
 
 def lease_ms_of(request: queue_pb2.ReceiveRequest | queue_pb2.ExtendRequest, default: int) -> int:
     may_end = isinstance(request, queue_pb2.ExtendRequest) and request.alone
-    return duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=LEASE_MS_MAX)
+    return read_duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=LEASE_MS_MAX)

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.broker.dispatch.deadlines import CallContext, answer_within_ms
+from raftmq.node.broker.dispatch.deadlines import CallContext, time_budget_ms
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
-from raftmq.node.scheduling.scheduler import WorkClass, continue_as
+from raftmq.node.scheduling.scheduler import WorkClass, switch_work_class
 from raftmq.v1 import queue_pb2
 
 
@@ -20,7 +20,7 @@ class ReceiveCalls:
     def __init__(self, dispatcher: CallDispatcher, stream: Stream) -> None:
         self._dispatcher = dispatcher
         self._stream = stream
-        self._answering = asyncio.Lock()
+        self._in_flight_call_lock = asyncio.Lock()
 
     async def serve(self, first: queue_pb2.WorkRequest, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
         """Answer calls until the client closes its side. If the node ends the stream, as it does at shutdown, the call
@@ -30,7 +30,7 @@ class ReceiveCalls:
         try:
             await self._stream.await_unless_ended(asyncio.wait({serving}))
         except RaftmqError:
-            await self._answering.acquire()
+            await self._in_flight_call_lock.acquire()
             raise
         else:
             serving.result()
@@ -39,7 +39,7 @@ class ReceiveCalls:
             await asyncio.gather(serving, return_exceptions=True)
 
     async def _answer_all(self, first: queue_pb2.WorkRequest, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
-        await continue_as(WorkClass.NEW)
+        await switch_work_class(WorkClass.NEW)
         await self._answer(first)
         async for request in requests:
             await self._answer(request)
@@ -48,8 +48,8 @@ class ReceiveCalls:
         if not (request.receive_timeout_ms and request.HasField("subscription")):
             raise InvalidArgument("every message of this stream must be a Receive call", field="receive_timeout_ms")
         stream = self._stream
-        context = CallContext.for_new_call(answer_within_ms(request.receive_timeout_ms), stream.caller)
-        async with self._answering:
+        context = CallContext.for_new_call(time_budget_ms(request.receive_timeout_ms), stream.caller)
+        async with self._in_flight_call_lock:
             await stream.check_caller()
             response = queue_pb2.WorkResponse()
             response.messages.CopyFrom(await self._dispatcher.call(rpc_methods.RECEIVE, request.subscription, context))

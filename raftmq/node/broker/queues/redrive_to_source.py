@@ -20,7 +20,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
-from raftmq.core.metadata.cross_protocol_queues import AMQP, other_groups
+from raftmq.core.metadata.cross_protocol_queues import AMQP, other_queue_groups
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.header_signatures import AMQP_SEAL, DEAD_LETTER_SEAL
@@ -35,7 +35,7 @@ from raftmq.errors import Outcome, PreconditionFailed, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, unary
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.protocol_queue_names import declared_name
 from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues, DeadLetterSource
@@ -56,7 +56,7 @@ _SOURCE_PARTITION = DEAD_LETTER_PREFIX + "partition"
 _ORIGIN_HEADERS = frozenset((_SOURCE_TOPIC, _SOURCE_PARTITION, LAST_DEATH_QUEUE, DEATH_VALID_IN))
 
 
-def origins_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
+def source_queues_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
     """Return the queue groups to which the messages of `topic` can return. Raise PreconditionFailed if none."""
     sources = list(DeadLetterQueues(image).sources(topic))
     if not sources:
@@ -73,12 +73,14 @@ def origins_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
     return origins
 
 
-def check_duplicates(image: MetadataImage, origins: Iterable[DeadLetterSource], sees: Sees, *, allow: bool) -> str:
+def check_duplicate_delivery(
+    image: MetadataImage, origins: Iterable[DeadLetterSource], sees: Sees, *, allow: bool
+) -> str:
     """Return a warning if other queue groups would get the moved messages again, or else an empty string.
 
     Unless `allow` is set, raise it as PreconditionFailed.
     """
-    shared = [origin.topic for origin in origins if other_groups(image, origin.topic, origin.group.name)]
+    shared = [origin.topic for origin in origins if other_queue_groups(image, origin.topic, origin.group.name)]
     if not shared:
         return ""
     names = (declared_name(topic) or topic.name for topic in shared if sees(Resource.TOPIC, topic.name))
@@ -97,14 +99,14 @@ class MoveBackMethod:
         self._dispatcher = dispatcher
 
     def entries(self) -> list[MethodHandler]:
-        return [unary(rpc_methods.MOVE_BACK, self.move_back, target=self._check)]
+        return [unary(rpc_methods.MOVE_BACK, self.move_back, target=self._check_queue_group_exists)]
 
-    def _check(self, request: queue_pb2.MoveBackRequest) -> None:
+    def _check_queue_group_exists(self, request: queue_pb2.MoveBackRequest) -> None:
         self._view.topic(request.topic)
         self._groups.group(request.topic, request.group)
 
     async def move_back(self, request: queue_pb2.MoveBackRequest, context: CallContext) -> queue_pb2.MoveBackResponse:
-        move = _Move(self._view, self._dispatcher, request, CallContext(context.deadline, context.caller))
+        move = _RedriveProgress(self._view, self._dispatcher, request, CallContext(context.deadline, context.caller))
         try:
             await move.run(self._groups.group(request.topic, request.group).id)
         except RaftmqError as error:
@@ -117,7 +119,7 @@ class MoveBackMethod:
         return move.response
 
 
-class _Move:
+class _RedriveProgress:
     """The progress of one MoveBack call, which returns dead letters to their source queues."""
 
     def __init__(
@@ -128,18 +130,20 @@ class _Move:
         self._request = request
         self._context = context
         image = view.image
-        origins = origins_of(image, request.topic)
-        check_duplicates(image, origins, dispatcher.visibility_filter(context.caller), allow=request.allow_duplicates)
-        self._seals = image.users.seals
-        self._by_topic = {origin.topic.name: origin.topic for origin in origins}
-        self._by_queue = {
+        origins = source_queues_of(image, request.topic)
+        check_duplicate_delivery(
+            image, origins, dispatcher.visibility_filter(context.caller), allow=request.allow_duplicates
+        )
+        self._header_signer = image.users.seals
+        self._origins_by_topic_name = {origin.topic.name: origin.topic for origin in origins}
+        self._origins_by_queue_name = {
             name: origin.topic
             for origin in origins
             if origin.group.name == AMQP
             and origin.group.settings.dead_letter_exchange
             and (name := declared_name(origin.topic))
         }
-        self._held: set[bytes] = set()
+        self._held_delivery_tokens: set[bytes] = set()
 
     async def run(self, group_id: int) -> None:
         request = self._request
@@ -148,7 +152,7 @@ class _Move:
         working = context.with_time_limit(min(WORK_MS, context.remaining_ms // 2))
         bounds = await call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=request.topic), context)
         ends = {part.partition: part.high_watermark for part in bounds.partitions}
-        while working.remaining_ms and len(self._held) < HELD_MAX:
+        while working.remaining_ms and len(self._held_delivery_tokens) < HELD_MAX:
             wanted = min(
                 BATCH_MESSAGES, request.max_messages - self.response.moved if request.max_messages else HELD_MAX
             )
@@ -156,10 +160,10 @@ class _Move:
             if not messages:
                 self.response.is_complete = True
                 return
-            self._held.update(message.token for message in messages)
+            self._held_delivery_tokens.update(message.token for message in messages)
             # Later messages stay, or one that is dead-lettered again at once would be moved forever.
             due = [message for message in messages if message.offset < ends.get(message.partition, 0)]
-            for (topic, partition), batch in self._by_destination(due).items():
+            for (topic, partition), batch in self._group_by_destination(due).items():
                 produce = broker_pb2.ProduceRequest(
                     topic=topic,
                     partition=partition,
@@ -174,16 +178,16 @@ class _Move:
                     queue_pb2.AckRequest(topic=request.topic, group=request.group, tokens=tokens),
                     context,
                 )
-                self._held.difference_update(tokens)
+                self._held_delivery_tokens.difference_update(tokens)
 
     async def _receive(self, count: int) -> Sequence[queue_pb2.QueueMessage]:
-        smallest = min(topic.settings.max_batch_bytes for topic in self._by_topic.values())
+        smallest = min(topic.settings.max_batch_bytes for topic in self._origins_by_topic_name.values())
         request = queue_pb2.ReceiveRequest(
             topic=self._request.topic,
             group=self._request.group,
             max_messages=count,
             max_bytes=min(BATCH_BYTES, smallest // 2),
-            lease=milliseconds(LEASE_MS),
+            lease=duration_from_ms(LEASE_MS),
             worker="move back",
             key_run_max=count,
             only_existing_group=True,
@@ -191,7 +195,7 @@ class _Move:
         response = await self._dispatcher.call(rpc_methods.RECEIVE, request, self._context)
         return response.messages
 
-    def _by_destination(
+    def _group_by_destination(
         self, messages: Sequence[queue_pb2.QueueMessage]
     ) -> Mapping[tuple[str, int], Sequence[queue_pb2.QueueMessage]]:
         """Group messages by destination topic and partition, and count those without a known origin.
@@ -215,32 +219,35 @@ class _Move:
             for header in record.headers
             if header.name in _ORIGIN_HEADERS
         }
-        topic = self._by_topic.get(headers.get(_SOURCE_TOPIC, ""))
-        if topic is not None and self._seals.is_trusted(DEAD_LETTER_SEAL, record, appended_ms):
-            return topic.name, _partition(topic, message, headers.get(_SOURCE_PARTITION, ""))
-        if (topic := self._by_queue.get(headers.get(LAST_DEATH_QUEUE, ""))) is None:
+        topic = self._origins_by_topic_name.get(headers.get(_SOURCE_TOPIC, ""))
+        if topic is not None and self._header_signer.is_trusted(DEAD_LETTER_SEAL, record, appended_ms):
+            return topic.name, _choose_partition(topic, message, headers.get(_SOURCE_PARTITION, ""))
+        if (topic := self._origins_by_queue_name.get(headers.get(LAST_DEATH_QUEUE, ""))) is None:
             return None
         # Only records of earlier releases may lack the header. A publisher can push it out of a new record's headers
         # by sending very many others.
         is_legacy = record.headers[0].name == LEGACY_AMQP_ENVELOPE
         valid_in = headers.get(DEATH_VALID_IN, self._request.topic if is_legacy else "")
-        if valid_in == self._request.topic and self._seals.is_trusted(AMQP_SEAL, record, appended_ms):
-            return topic.name, _partition(topic, message)
+        if valid_in == self._request.topic and self._header_signer.is_trusted(AMQP_SEAL, record, appended_ms):
+            return topic.name, _choose_partition(topic, message)
         return None
 
     async def release(self) -> None:
         """Release the messages that were not moved, so that they are available in the dead-letter queue again, without
         counting a delivery attempt. If this fails, their leases expire instead.
         """
-        if self._held:
+        if self._held_delivery_tokens:
             request = queue_pb2.ReleaseRequest(
-                topic=self._request.topic, group=self._request.group, tokens=sorted(self._held), undelivered=True
+                topic=self._request.topic,
+                group=self._request.group,
+                tokens=sorted(self._held_delivery_tokens),
+                undelivered=True,
             )
             with suppress(RaftmqError):
                 await self._dispatcher.call(rpc_methods.RELEASE, request, CallContext.for_new_call(RELEASE_MS, NODE))
 
 
-def _partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:
+def _choose_partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:
     """Return the `original` partition if the topic has it, and otherwise choose one as a producer would."""
     count = len(topic.partitions)
     record = message.record

@@ -25,25 +25,36 @@ from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
 from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
-from raftmq.core.records.column_decoder import check_keys
+from raftmq.core.records.column_decoder import check_batch_has_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial_results
-from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
-from raftmq.node.broker.dispatch.request_validation import check_transaction, duration_ms, expect_named, milliseconds
+from raftmq.node.broker.dispatch.method_table import FanOut, LeaderTarget, MethodHandler, Responders, SubRequest, unary
+from raftmq.node.broker.dispatch.request_validation import (
+    check_transaction,
+    duration_from_ms,
+    expect_non_empty,
+    read_duration_ms,
+)
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
+from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, build_receipt
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
+from raftmq.node.broker.queues.receive import (
+    add_token_statuses,
+    common_partition,
+    lease_ms_of,
+    partition_of_token,
+    unpack_tokens,
+)
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.request_types import (
     DeliveryToken,
     ExtendRequest,
     PublishRequest,
-    ReserveRequest,
     SettleRequest,
+    TransactionalAckRequest,
 )
 from raftmq.settings import DELAY_MS_MAX
 from raftmq.v1 import queue_pb2, types_pb2
@@ -80,7 +91,7 @@ class SettleMethods:
 
     def entries(self) -> list[MethodHandler]:
         settling = rpc_methods.ACK, rpc_methods.RELEASE, rpc_methods.RETRY, rpc_methods.PARK, rpc_methods.EXTEND
-        publish = unary(rpc_methods.ACK_AND_PUBLISH, self.ack_and_publish, target=self._publish_target)
+        publish = unary(rpc_methods.ACK_AND_PUBLISH, self.ack_and_publish, target=self._route_ack_and_publish)
         return [*(MethodHandler(method, self.settle, self.target) for method in settling), publish]
 
     # -- settle and extend -------------------------------------------------------------------------------------------
@@ -88,14 +99,14 @@ class SettleMethods:
     def target(self, request: Request) -> Responders:
         """Validate and route `request`, splitting it if its tokens belong to several partitions."""
         topic = self._view.topic(request.topic)
-        expect_named(request, group="group")
-        _check(request)
+        expect_non_empty(request, group="group")
+        _check_settle_request(request)
         positions_of: dict[PartitionId, list[int]] = {}
         if (common := common_partition(request.tokens)) is not None:
             positions_of[common] = list(range(len(request.tokens)))
         else:
             for position, token in enumerate(request.tokens):
-                positions_of.setdefault(partition_of(token, position), []).append(position)
+                positions_of.setdefault(partition_of_token(token, position), []).append(position)
         for number, positions in positions_of.items():
             if number >= len(topic.partitions):
                 raise InvalidArgument(
@@ -103,21 +114,25 @@ class SettleMethods:
                 )
         self._groups.group(request.topic, request.group)
         if isinstance(request, queue_pb2.ExtendRequest) and request.alone:
-            self._groups.expect_sweeps()
+            self._groups.expect_purge_support()
         if len(positions_of) == 1:
-            return Target(topic.partitions[next(iter(positions_of))].group, LIMIT_MS)
+            return LeaderTarget(topic.partitions[next(iter(positions_of))].group, LIMIT_MS)
         parts = [
-            SubRequest(_part(request, positions), positions, Target(topic.partitions[number].group, LIMIT_MS))
+            SubRequest(
+                _request_with_token_subset(request, positions),
+                positions,
+                LeaderTarget(topic.partitions[number].group, LIMIT_MS),
+            )
             for number, positions in sorted(positions_of.items())
         ]
-        return FanOut(parts, self._merge, LIMIT_MS)
+        return FanOut(parts, self._merge_responses, LIMIT_MS)
 
     async def settle(self, request: Request, context: CallContext) -> Any:
         """Acknowledge, release, retry or dead-letter leased messages, or extend their leases, as the leader of their
         partition. The request has already been validated and routed.
         """
         topic = self._view.topic(request.topic)
-        partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
+        partition = self._view.partition(topic, partition_of_token(request.tokens[0], 0), "tokens[0]").group
         record = self._groups.group(request.topic, request.group)
         tokens = unpack_tokens(request.tokens)
         group = await self._view.queues.group(partition, record)
@@ -132,17 +147,17 @@ class SettleMethods:
                 group.extend(extend) if is_exempt else self._consumer_timeout.extend(group, extend)
             )
         elif isinstance(request, queue_pb2.AckRequest) and request.HasField("transaction"):
-            key = TopicPartition(topic.topic_id, partition_of(request.tokens[0], 0))
-            statuses = await self._reserve(partition, key, group, request.transaction, tokens, context)
+            key = TopicPartition(topic.topic_id, partition_of_token(request.tokens[0], 0))
+            statuses = await self._ack_in_transaction(partition, key, group, request.transaction, tokens, context)
         else:
-            statuses = await group.settle(_settle_request(request, tokens, timeout_ms))
+            statuses = await group.settle(_to_settle_request(request, tokens, timeout_ms))
         response = _RESPONSES[type(request)](header=self._view.header(partition))
         if left_ms is not None:
-            response.lease.CopyFrom(milliseconds(left_ms))
-        add_statuses(response, statuses)
+            response.lease.CopyFrom(duration_from_ms(left_ms))
+        add_token_statuses(response, statuses)
         return response
 
-    async def _reserve(
+    async def _ack_in_transaction(
         self,
         partition: GroupId,
         key: TopicPartition,
@@ -155,7 +170,7 @@ class SettleMethods:
         local_partitions = self._view.local_partitions
         producer_id = ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
-        reserve = ReserveRequest(tokens, producer_id, epoch, context.cap_to_remaining(LIMIT_MS))
+        reserve = TransactionalAckRequest(tokens, producer_id, epoch, context.cap_to_remaining(LIMIT_MS))
         if local_partitions.in_transaction(partition, producer_id, epoch):
             return await group.reserve(reserve)
         with local_partitions.track_enlistment(partition, producer_id) as enlistment:
@@ -164,7 +179,7 @@ class SettleMethods:
                 replace(reserve, enlistment=enlistment, timeout_ms=context.cap_to_remaining(LIMIT_MS))
             )
 
-    def _merge(self, answers: Answers[SubRequest, Any]) -> Any:
+    def _merge_responses(self, answers: Answers[SubRequest, Any]) -> Any:
         """Merge the per-partition responses to a request such as Ack into one. Each token's index is translated back to
         its index in the original request.
         """
@@ -183,28 +198,28 @@ class SettleMethods:
             if isinstance(answer, queue_pb2.ExtendResponse) and answer.HasField("lease"):
                 leases_ms.append(answer.lease.ToMilliseconds())
         if leases_ms:
-            merged.lease.CopyFrom(milliseconds(min(leases_ms)))
+            merged.lease.CopyFrom(duration_from_ms(min(leases_ms)))
         for position, error in sorted(failures, key=lambda failure: failure[0]):
             merged.failures.add(position=position, error=error)
         return merged
 
     # -- acknowledge and publish -------------------------------------------------------------------------------------
 
-    def _publish_target(self, request: queue_pb2.AckAndPublishRequest) -> Target:
+    def _route_ack_and_publish(self, request: queue_pb2.AckAndPublishRequest) -> LeaderTarget:
         """Validate everything in `request` except its records, and route it."""
         topic = self._view.topic(request.topic)
-        expect_named(request, group="group")
+        expect_non_empty(request, group="group")
         _check_publish(request)
-        number = partition_of(request.tokens[0], 0)
+        number = partition_of_token(request.tokens[0], 0)
         for position, token in enumerate(request.tokens):
-            if partition_of(token, position) != number:
+            if partition_of_token(token, position) != number:
                 raise InvalidArgument(
                     "all delivery tokens must belong to the same partition", field=f"tokens[{position}]"
                 )
         if number >= len(topic.partitions):
             raise InvalidArgument("the delivery token belongs to no partition of this topic", field="tokens[0]")
         self._groups.group(request.topic, request.group)
-        return Target(topic.partitions[number].group, _publish_timeout_ms(request))
+        return LeaderTarget(topic.partitions[number].group, _publish_timeout_ms(request))
 
     async def ack_and_publish(
         self, request: queue_pb2.AckAndPublishRequest, context: CallContext
@@ -213,14 +228,14 @@ class SettleMethods:
         already been validated and routed.
         """
         topic = self._view.topic(request.topic)
-        partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
+        partition = self._view.partition(topic, partition_of_token(request.tokens[0], 0), "tokens[0]")
         record = self._groups.group(request.topic, request.group)
         tokens = unpack_tokens(request.tokens)
         timeout_ms = context.cap_to_remaining(_publish_timeout_ms(request))
         acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
         if not topic.settings.deletes:
-            check_keys(request.records, "records")
-        batch = _batch_of(request, topic.settings.max_batch_bytes)
+            check_batch_has_keys(request.records, "records")
+        batch = _build_publish_batch(request, topic.settings.max_batch_bytes)
         append = AppendRequest(batch, acks_of(request), self._view.append_limits(topic))
         try:
             group = await self._view.queues.group(partition.group, record)
@@ -235,12 +250,12 @@ class SettleMethods:
         if isinstance(answer, Ack):
             return queue_pb2.AckAndPublishResponse(
                 header=self._view.header(partition.group, answer.term),
-                receipt=receipt_of(topic, partition.partition, answer),
+                receipt=build_receipt(topic, partition.partition, answer),
             )
         return queue_pb2.AckAndPublishResponse(header=self._view.header(partition.group), already_processed=answer)
 
 
-def _part(request: Request, positions: list[int]) -> Request:
+def _request_with_token_subset(request: Request, positions: list[int]) -> Request:
     """Return a copy of `request` that has only the delivery tokens at the indexes in `positions`.
 
     It is built field by field, because a full copy for each of a thousand partitions would take a thousand times the
@@ -260,7 +275,7 @@ def _part(request: Request, positions: list[int]) -> Request:
     return part
 
 
-def _settle_request(request: Request, tokens: Sequence[DeliveryToken], timeout_ms: int) -> SettleRequest:
+def _to_settle_request(request: Request, tokens: Sequence[DeliveryToken], timeout_ms: int) -> SettleRequest:
     match request:
         case queue_pb2.AckRequest():
             return SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
@@ -274,10 +289,10 @@ def _settle_request(request: Request, tokens: Sequence[DeliveryToken], timeout_m
 
 
 def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:
-    return duration_ms(request, "delay", None, low=0, high=DELAY_MS_MAX)
+    return read_duration_ms(request, "delay", None, low=0, high=DELAY_MS_MAX)
 
 
-def _batch_of(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
+def _build_publish_batch(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
     """Build the batch of records that an AckAndPublish request publishes. Its message id is a hash of the delivery
     tokens, so a retry has the same id.
     """
@@ -287,13 +302,13 @@ def _batch_of(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> 
 
 
 def _publish_timeout_ms(request: queue_pb2.AckAndPublishRequest) -> int:
-    return duration_ms(request, "timeout", LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)
+    return read_duration_ms(request, "timeout", LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)
 
 
 # -- checks ------------------------------------------------------------------------------------------------------------
 
 
-def _check(request: Request) -> None:
+def _check_settle_request(request: Request) -> None:
     if not request.tokens:
         raise InvalidArgument("at least one delivery token is required", field="tokens")
     if len(request.tokens) > TOKENS_MAX:
@@ -302,7 +317,7 @@ def _check(request: Request) -> None:
         )
     match request:
         case queue_pb2.AckRequest():
-            _check_keys(request.processed_keys, len(request.tokens))
+            _check_idempotency_keys(request.processed_keys, len(request.tokens))
             if request.HasField("transaction"):
                 check_transaction(request.transaction)
                 if request.processed_keys:
@@ -332,12 +347,12 @@ def _check_publish(request: queue_pb2.AckAndPublishRequest) -> None:
             "acks must be ALL or QUORUM, because an acknowledgement counts only once it is committed", field="acks"
         )
     _check_unique(request.tokens, "tokens")
-    _check_keys(request.processed_keys, len(request.tokens))
+    _check_idempotency_keys(request.processed_keys, len(request.tokens))
     _check_unique(request.processed_keys, "processed_keys")
     _publish_timeout_ms(request)
 
 
-def _check_keys(keys: Sequence[bytes], tokens: int) -> None:
+def _check_idempotency_keys(keys: Sequence[bytes], tokens: int) -> None:
     if keys and len(keys) != tokens:
         raise InvalidArgument("processed_keys must be empty or have one key for each token", field="processed_keys")
     for position, key in enumerate(keys):

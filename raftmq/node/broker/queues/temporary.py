@@ -12,7 +12,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
+from raftmq.node.broker.dispatch.method_table import MethodHandler, NodeTarget, unary
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1 import queue_pb2
 
@@ -27,15 +27,15 @@ class TemporaryQueueMethod:
         self._dispatcher = dispatcher
 
     def entries(self) -> list[MethodHandler]:
-        return [unary(rpc_methods.LIST_TEMPORARY_QUEUES, self.list, target=self._target)]
+        return [unary(rpc_methods.LIST_TEMPORARY_QUEUES, self.list, target=self._route_by_node_id)]
 
-    def _target(self, request: queue_pb2.ListTemporaryQueuesRequest) -> AtNode | None:
+    def _route_by_node_id(self, request: queue_pb2.ListTemporaryQueuesRequest) -> NodeTarget | None:
         node = NodeId(request.node_id)
         if node in (0, self._view.controller.node_id):
             return None
         if node not in self._view.image.nodes:
             raise UnknownNode(f"there is no node {node}", field="node_id")
-        return AtNode(node)
+        return NodeTarget(node)
 
     async def list(
         self, request: queue_pb2.ListTemporaryQueuesRequest, context: CallContext
@@ -49,17 +49,21 @@ class TemporaryQueueMethod:
         ]
         response.total = len(queues)
         others = [] if request.node_id else sorted(self._view.image.nodes.keys() - {response.header.node_id})
-        answers = await asyncio.gather(*(self._ask(node, request.name_contains, context) for node in others))
+        answers = await asyncio.gather(
+            *(self._list_queues_on_node(node, request.name_contains, context) for node in others)
+        )
         for node, answer in zip(others, answers, strict=True):
             if answer is None:
                 response.silent_nodes.append(node)
             else:
                 queues += answer.queues
                 response.total += answer.total
-        response.queues.extend(_fullest(queues))
+        response.queues.extend(_fullest_queues(queues))
         return response
 
-    async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:
+    async def _list_queues_on_node(
+        self, node: int, text: str, context: CallContext
+    ) -> queue_pb2.ListTemporaryQueuesResponse | None:
         request = queue_pb2.ListTemporaryQueuesRequest(node_id=node, name_contains=text)
         try:
             answer = await self._dispatcher.call(
@@ -70,5 +74,5 @@ class TemporaryQueueMethod:
         return answer
 
 
-def _fullest(queues: Iterable[queue_pb2.TemporaryQueue]) -> list[queue_pb2.TemporaryQueue]:
+def _fullest_queues(queues: Iterable[queue_pb2.TemporaryQueue]) -> list[queue_pb2.TemporaryQueue]:
     return heapq.nsmallest(LISTED_MAX, queues, key=lambda queue: (-queue.ready, queue.name))

@@ -47,14 +47,14 @@ class WaitingReceive:
         self._watches = watches
         self._topic = topic
         self._group = group
-        self._ask = ask
+        self._receive_from_partition = ask
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
         self._calls: dict[int, asyncio.Task[ReceiveResponse | RaftmqError]] = {}
-        self._asked = Counter[int]()
-        self._watched: set[int] = set()
+        self._attempts_by_partition = Counter[int]()
+        self._idle_partitions: set[int] = set()
         """The partitions that were seen to be idle. Their news wakes all calls of this node, and only one asks."""
-        self._ended: dict[int, ReceiveResponse | RaftmqError] = {}
+        self._final_results: dict[int, ReceiveResponse | RaftmqError] = {}
         """The results of the partitions that are not asked again."""
 
     async def run(
@@ -66,10 +66,14 @@ class WaitingReceive:
             if connections.rejection:  # the watches would stay silent
                 raise Unavailable(connections.rejection)
             left_s = until - self._loop.time()
-            is_waiting = left_s > 0 and len(self._ended) < len(order) and not self._has_grown()
+            is_waiting = left_s > 0 and len(self._final_results) < len(order) and not self._has_new_partitions()
             if not is_waiting and (left_s > 0 or not self._calls):
-                return self._without_messages()
-            awaited = self._advance(order, round(left_s * 1000), context) if is_waiting else [*self._calls.values()]
+                return self._empty_response_or_raise()
+            awaited = (
+                self._ask_next_partition(order, round(left_s * 1000), context)
+                if is_waiting
+                else [*self._calls.values()]
+            )
             timeout_s = min(CHECK_S, left_s) if is_waiting else CHECK_S
             await asyncio.wait(awaited, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if yields and not self._calls:
@@ -81,32 +85,34 @@ class WaitingReceive:
         results = [call.result() for call in self._calls.values() if not call.cancel() and not call.cancelled()]
         return [result for result in results if isinstance(result, ReceiveResponse) and result.messages]
 
-    def _advance(self, order: Sequence[int], left_ms: int, context: CallContext) -> list[asyncio.Task[Any]]:
+    def _ask_next_partition(self, order: Sequence[int], left_ms: int, context: CallContext) -> list[asyncio.Task[Any]]:
         """Ask the next partition that may have messages, and return the tasks whose end is worth another step."""
         watches = []
         for number in order:
-            if number in self._calls or number in self._ended:
+            if number in self._calls or number in self._final_results:
                 continue
             partition = self._topic.partitions[number]
             if (watch := self._watches.find(partition.group, self._group.id)) is not None:
-                self._watched.add(number)
+                self._idle_partitions.add(number)
                 watches.append(watch)
                 continue
-            self._asked[number] += 1
-            if self._asked[number] > ASKS_MAX:
-                self._call(partition, left_ms, context)
+            self._attempts_by_partition[number] += 1
+            if self._attempts_by_partition[number] > ASKS_MAX:
+                self._start_partition_call(partition, left_ms, context)
                 continue
-            call = self._call(partition, ASK_WAIT_MS, replace(context, wait_for_leader=False))
-            if number in self._watched:
+            call = self._start_partition_call(partition, ASK_WAIT_MS, replace(context, wait_for_leader=False))
+            if number in self._idle_partitions:
                 self._watches.claim(partition.group, self._group.id, call)
             return [*self._calls.values()]
         return [*watches, *self._calls.values()]
 
-    def _call(self, partition: PartitionRecord, wait_ms: int, context: CallContext) -> asyncio.Task[Any]:
+    def _start_partition_call(
+        self, partition: PartitionRecord, wait_ms: int, context: CallContext
+    ) -> asyncio.Task[Any]:
         async def receive() -> ReceiveResponse | RaftmqError:
             waited_ms = int((self._loop.time() - self._began) * 1000)
             try:
-                response = await self._ask(partition.partition, wait_ms, context)
+                response = await self._receive_from_partition(partition.partition, wait_ms, context)
             except RaftmqError as error:
                 return error
             response.waited.FromMilliseconds(waited_ms + response.waited.ToMilliseconds())
@@ -124,17 +130,17 @@ class WaitingReceive:
             if isinstance(result, ReceiveResponse) and result.messages:
                 return result
             is_final = isinstance(result, RaftmqError) and not may_route_again(result, reads=False)
-            if is_final or self._asked[number] > ASKS_MAX:
-                self._ended[number] = result
+            if is_final or self._attempts_by_partition[number] > ASKS_MAX:
+                self._final_results[number] = result
         return None
 
-    def _has_grown(self) -> bool:
+    def _has_new_partitions(self) -> bool:
         """Return whether the topic has gained partitions, which the client's next call includes."""
         topic = self._view.topic(self._topic.name, topic_id=self._topic.topic_id)
         return len(topic.partitions) > len(self._topic.partitions)
 
-    def _without_messages(self) -> ReceiveResponse:
-        errors = [result for result in self._ended.values() if isinstance(result, RaftmqError)]
+    def _empty_response_or_raise(self) -> ReceiveResponse:
+        errors = [result for result in self._final_results.values() if isinstance(result, RaftmqError)]
         if len(errors) == len(self._topic.partitions):
             raise errors[0]
         return ReceiveResponse(header=self._view.header())

@@ -28,7 +28,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.queues import receive
 from raftmq.node.broker.queues.receive_stream import ReceiveCalls
-from raftmq.node.scheduling.scheduler import WorkClass, continue_as
+from raftmq.node.scheduling.scheduler import WorkClass, switch_work_class
 from raftmq.v1 import queue_pb2
 
 POLL_MS = 20_000
@@ -66,7 +66,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
         return
     worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
-    pulling = asyncio.create_task(worker.pull(), name="queue-work")
+    pulling = asyncio.create_task(worker.receive_while_credit_lasts(), name="queue-work")
     pulling.add_done_callback(stream.end_if_failed)
     try:
         await stream.await_unless_ended(worker.read(requests))
@@ -90,11 +90,11 @@ class _Worker:
         self._stream = stream
         self._subscription = subscription
         self._credit = Credit()
-        self._settling: set[asyncio.Task[None]] = set()
-        self._published: dict[asyncio.Task[None], int] = {}
+        self._settle_tasks: set[asyncio.Task[None]] = set()
+        self._in_flight_publishes: dict[asyncio.Task[None], int] = {}
         """AckAndPublish requests in flight, with their sizes."""
-        self._sending = asyncio.Lock()
-        self._may_be_single = True
+        self._send_lock = asyncio.Lock()
+        self._may_be_single_active = True
         """Whether the group may allow only a single active worker. That is unknown until a Receive has returned, and
         the worker has a place in the line from the moment its first Receive arrives."""
 
@@ -106,7 +106,7 @@ class _Worker:
                     "must not be set on a stream, because it applies only to a single Receive call",
                     field=f"subscription.{field}",
                 )
-        with _errors_in_subscription():
+        with _prefix_subscription_errors():
             await self._dispatcher.target(
                 rpc_methods.RECEIVE, self._request(0), CallContext.for_new_call(receive.LIMIT_MS, self._stream.caller)
             )
@@ -120,11 +120,11 @@ class _Worker:
             elif which == _PUBLISHING:
                 await self._publish(request)
             elif which in _METHODS:
-                while len(self._settling) >= SETTLING_MAX:
-                    await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
-                task = self._begin(which, request)
-                self._settling.add(task)
-                task.add_done_callback(self._settling.discard)
+                while len(self._settle_tasks) >= SETTLING_MAX:
+                    await asyncio.wait(self._settle_tasks, return_when=asyncio.FIRST_COMPLETED)
+                task = self._start_settle_task(which, request)
+                self._settle_tasks.add(task)
+                task.add_done_callback(self._settle_tasks.discard)
             else:
                 raise InvalidArgument(
                     "only the first message of a stream may have a subscription", field="subscription"
@@ -133,22 +133,24 @@ class _Worker:
 
     async def _publish(self, request: queue_pb2.WorkRequest) -> None:
         size = request.ByteSize()
-        taken = sum(self._published.values())
-        if self._published and (len(self._published) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX):
-            detail = f"{len(self._published)} publishes of this stream are in flight, with {taken} bytes"
+        taken = sum(self._in_flight_publishes.values())
+        if self._in_flight_publishes and (
+            len(self._in_flight_publishes) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX
+        ):
+            detail = f"{len(self._in_flight_publishes)} publishes of this stream are in flight, with {taken} bytes"
             result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
             result.error.CopyFrom(
                 grpc_status.to_message(Overloaded(detail, field=_PUBLISHING, retry_after_ms=RETRY_MS))
             )
             await self._send(queue_pb2.WorkResponse(verdict=result))
             return
-        task = self._begin(_PUBLISHING, request)
-        self._published[task] = size
-        task.add_done_callback(lambda done: self._published.pop(done, None))
+        task = self._start_settle_task(_PUBLISHING, request)
+        self._in_flight_publishes[task] = size
+        task.add_done_callback(lambda done: self._in_flight_publishes.pop(done, None))
 
     async def wait_for_requests(self) -> None:
         """Wait until all of the stream's in-flight requests, such as acknowledgements and publishes, have finished."""
-        in_flight = {*self._settling, *self._published}
+        in_flight = {*self._settle_tasks, *self._in_flight_publishes}
         try:
             if in_flight:
                 await asyncio.wait(in_flight)
@@ -160,32 +162,32 @@ class _Worker:
         """Cancel the stream's publish requests that are still waiting for capacity, because the client has
         disconnected.
         """
-        for task in self._published:
+        for task in self._in_flight_publishes:
             task.cancel()
 
     def yield_active_slot(self) -> None:
         """Give up this worker's place in a queue group that allows only one active worker, so that the next worker can
         take over as soon as the stream ends.
         """
-        if self._may_be_single and self._subscription.worker:
+        if self._may_be_single_active and self._subscription.worker:
             request = self._request(0)
             request.leave = True
             context = CallContext.for_new_call(LEAVE_MS, NODE)
             receive.in_background(lambda: self._dispatcher.call(rpc_methods.RECEIVE, request, context))
 
-    async def pull(self) -> None:
+    async def receive_while_credit_lasts(self) -> None:
         """Receive messages for as long as the client has credit."""
-        await continue_as(WorkClass.NEW)
+        await switch_work_class(WorkClass.NEW)
         while await self._credit.wait_for_credit():
             request = self._request(POLL_MS)
             context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             try:
-                with _errors_in_subscription():
+                with _prefix_subscription_errors():
                     answer = await self._dispatcher.call(rpc_methods.RECEIVE, request, context)
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
                 continue
-            self._may_be_single = answer.single_active_worker
+            self._may_be_single_active = answer.single_active_worker
             if answer.messages:
                 size = sum(message.record.ByteSize() for message in answer.messages)
                 self._credit.spend(len(answer.messages), size)
@@ -199,7 +201,7 @@ class _Worker:
         request.max_wait.FromMilliseconds(wait_ms)
         return request
 
-    def _begin(self, which: str, request: queue_pb2.WorkRequest) -> asyncio.Task[None]:
+    def _start_settle_task(self, which: str, request: queue_pb2.WorkRequest) -> asyncio.Task[None]:
         task = asyncio.create_task(self._settle(which, request), name="queue-work-settle")
         task.add_done_callback(self._stream.end_if_failed)
         return task
@@ -210,7 +212,7 @@ class _Worker:
             context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             answer = await self._dispatcher.call(_METHODS[which], getattr(request, which), context)
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
-            result.error.CopyFrom(self._stream.report(error))
+            result.error.CopyFrom(self._stream.report_request_error(error))
         else:
             result.failures.extend(getattr(answer, "failures", ()))
             result.already_processed.extend(getattr(answer, "already_processed", ()))
@@ -222,18 +224,18 @@ class _Worker:
         if which == _PUBLISHING and (task := asyncio.current_task()) is not None:
             # A client may publish again as soon as it has this result, so this request must no longer count towards the
             # limit.
-            del self._published[task]
-            self._settling.add(task)
-            task.add_done_callback(self._settling.discard)
+            del self._in_flight_publishes[task]
+            self._settle_tasks.add(task)
+            task.add_done_callback(self._settle_tasks.discard)
         await self._send(queue_pb2.WorkResponse(verdict=result))
 
     async def _send(self, response: queue_pb2.WorkResponse) -> None:
-        async with self._sending:
+        async with self._send_lock:
             await self._stream.send(response)
 
 
 @contextmanager
-def _errors_in_subscription() -> Iterator[None]:
+def _prefix_subscription_errors() -> Iterator[None]:
     """Rewrite a validation error so that its field path points into the subscription, the stream's first message."""
     try:
         yield

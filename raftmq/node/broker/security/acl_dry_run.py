@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from raftmq.common.auth.acl_rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_own
+from raftmq.common.auth.acl_rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_internal_topic_name
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.permissions import NAME_CHARACTERS, Permissions
 from raftmq.common.auth.principals import Caller, CallerKind
@@ -44,31 +44,31 @@ class AclDryRun:
     ) -> None:
         """Create a dry run. `rules` and `image` return the current ACL rules and metadata. `clock` returns seconds."""
         self._rules = rules
-        self._image = image
+        self._metadata_image = image
         self._clock = clock
         self._permissions = Permissions(ADMINISTRATORS, rules)
-        self._missing: OrderedDict[_Missing, float] = OrderedDict()
-        self._nameless: OrderedDict[str, float] = OrderedDict()
+        self._missing_permissions: OrderedDict[_Missing, float] = OrderedDict()
+        self._anonymous_hosts: OrderedDict[str, float] = OrderedDict()
 
-    def record_missing(self, method: AnyRpc, request: Any, caller: Caller) -> None:
+    def record_missing_permissions(self, method: AnyRpc, request: Any, caller: Caller) -> None:
         """Record the permissions that `caller` lacks for this call. Never raises."""
         if method.needs is None or method.anonymous or caller.kind is CallerKind.NODE:
             return
         if caller.kind is not CallerKind.USER:
             if host := client_address.get():
-                self._note(self._nameless, host, HOSTS_MAX)
+                self._record_last_seen(self._anonymous_hosts, host, HOSTS_MAX)
             return
         for need in method.needs:
             try:
                 for _, name in need.names(request):
-                    has = self._permissions.rights(caller, need.resource, name) & need.bit
-                    if not has and not is_exempt(need, request, caller, self._image()):
-                        missing = caller.name, need.resource, name[:NAME_CHARACTERS], need.bit
-                        self._note(self._missing, missing, MISSING_MAX)
+                    has = self._permissions.allowed_operations(caller, need.resource, name) & need.operation_bit
+                    if not has and not is_exempt(need, request, caller, self._metadata_image()):
+                        missing = caller.name, need.resource, name[:NAME_CHARACTERS], need.operation_bit
+                        self._record_last_seen(self._missing_permissions, missing, MISSING_MAX)
             except (InvalidArgument, Unauthenticated):
                 pass  # too many names, which the method rejects anyway, or a login too old for this call
 
-    def _note(self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
+    def _record_last_seen(self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
         seen[what] = self._clock()
         seen.move_to_end(what)
         if len(seen) > most:
@@ -77,7 +77,7 @@ class AclDryRun:
     def anonymous_hosts(self) -> list[str]:
         """Return the hosts whose clients recently called without authenticating as a user, with or without TLS."""
         since = self._clock() - HOSTS_KEPT_S
-        return sorted(host for host, at in self._nameless.items() if at >= since)
+        return sorted(host for host, at in self._anonymous_hosts.items() if at >= since)
 
     def missing_rules(self) -> list[Rule]:
         """Return the ACL rules that users would need for their recent calls to succeed once ACLs are enforced.
@@ -87,10 +87,10 @@ class AclDryRun:
         since = self._clock() - USERS_KEPT_S
         rules = self._rules()
         operations_by_key: dict[tuple[str, Resource, str], int] = {}
-        for (user, resource, name, bit), at in self._missing.items():
-            if at < since or (resource is Resource.TOPIC and is_own(name)):
+        for (user, resource, name, bit), at in self._missing_permissions.items():
+            if at < since or (resource is Resource.TOPIC and is_internal_topic_name(name)):
                 continue  # rules do not apply to raftmq's own topics
-            has = self._permissions.rights(Caller.user(user), resource, name) & bit
+            has = self._permissions.allowed_operations(Caller.user(user), resource, name) & bit
             if not has and not is_denied(rules, user, resource, name, bit):
                 key = user, resource, name or ANY_NAME
                 operations_by_key[key] = operations_by_key.get(key, 0) | bit

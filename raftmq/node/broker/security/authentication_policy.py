@@ -34,9 +34,9 @@ class Admission:
         would deny.
         """
         self.authorizer = authorizer
-        self._is_closed = is_closed
+        self._requires_authentication = is_closed
         self._acl_dry_run = acl_dry_run
-        self.check: Check | None = self._check if is_closed or acl_dry_run is not None else None
+        self.check: Check | None = self._check_call_allowed if is_closed or acl_dry_run is not None else None
         """The check to run on each call, or None if everything is allowed."""
         if authorizer is not None:
             self.check = authorizer.check
@@ -45,7 +45,7 @@ class Admission:
         """Return whether `caller` may call methods other than login."""
         if self.authorizer is not None:
             return caller.kind in (CallerKind.USER, CallerKind.NODE)
-        return not self._is_closed or caller.kind is not CallerKind.ANONYMOUS
+        return not self._requires_authentication or caller.kind is not CallerKind.ANONYMOUS
 
     def may_open_stream(self, stream: AnyRpc, caller: Caller) -> bool:
         """Return whether `caller` is authorized to use the streaming method `stream` on at least one resource.
@@ -56,10 +56,10 @@ class Admission:
         if stream.anonymous:
             return False
         use = stream.per_message
-        return self.authorizer is None or use is None or self.authorizer.permissions.may_with_any(caller, *use)
+        return self.authorizer is None or use is None or self.authorizer.permissions.is_allowed_on_any(caller, *use)
 
-    def _check(self, method: AnyRpc, request: Any, caller: Caller) -> None:
+    def _check_call_allowed(self, method: AnyRpc, request: Any, caller: Caller) -> None:
         if not self.is_admitted(caller) and not method.anonymous:
             raise Unauthenticated("this cluster requires a trusted client certificate")
         if self._acl_dry_run is not None:
-            self._acl_dry_run.record_missing(method, request, caller)
+            self._acl_dry_run.record_missing_permissions(method, request, caller)

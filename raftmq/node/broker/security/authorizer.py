@@ -51,9 +51,9 @@ class Authorizer:
         """
         self.permissions = permissions
         self._image = image
-        self._owners = owners
+        self._producer_owners = owners
         self.audit = audit
-        self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
+        self._waiting_calls: dict[asyncio.Timeout, Callable[[], None]] = {}
         """The waiting calls, each with the check to repeat when rules change."""
         self.on_rules_changed: dict[Callable[[], None], None] = {}
         """The callbacks of long polls that repeat their checks themselves."""
@@ -64,22 +64,22 @@ class Authorizer:
             return
         for need in self._required_permissions(method, caller):
             for field, name in need.names(request):
-                rights = self.permissions.rights(caller, need.resource, name)
-                if not rights & need.bit and not is_exempt(need, request, caller, self._image()):
+                rights = self.permissions.allowed_operations(caller, need.resource, name)
+                if not rights & need.operation_bit and not is_exempt(need, request, caller, self._image()):
                     self._audit_denial(method, caller, "PERMISSION_DENIED", _resource_label(need, name))
-                    is_known = bool(rights & Operation.DESCRIBE) or self.permissions.has_seen(
+                    is_known = bool(rights & Operation.DESCRIBE) or self.permissions.was_recently_visible(
                         caller, need.resource, name
                     )
                     raise _denial_error(caller, need, field, name, is_known=is_known)
         if method is rpc_methods.PRODUCE and (producer := request.batch.header.producer_id):
-            self.expect_owner(caller, producer, "batch.header.producer_id")
+            self.expect_producer_owner(caller, producer, "batch.header.producer_id")
         if method.is_transactional and request.HasField("transaction"):
-            self.expect_owner(caller, request.transaction.producer_id, "transaction.producer_id")
+            self.expect_producer_owner(caller, request.transaction.producer_id, "transaction.producer_id")
 
-    def expect_owner(self, caller: Caller, producer_id: int, field: str) -> None:
+    def expect_producer_owner(self, caller: Caller, producer_id: int, field: str) -> None:
         """Raise PermissionDenied if the producer, and thus its transactions, belongs to another user."""
-        if self._owners is not None and caller.kind is not CallerKind.NODE:
-            self._owners.check(caller, producer_id, field)
+        if self._producer_owners is not None and caller.kind is not CallerKind.NODE:
+            self._producer_owners.check(caller, producer_id, field)
 
     async def tag_producer_id(self, caller: Caller, producer_id: int) -> int:
         """Tag a newly allocated producer id, or the first id of a range, as belonging to `caller`, so that other users
@@ -87,8 +87,8 @@ class Authorizer:
         """
         return (
             producer_id
-            if self._owners is None or caller.kind is CallerKind.NODE
-            else await self._owners.tag_with_owner(caller, producer_id)
+            if self._producer_owners is None or caller.kind is CallerKind.NODE
+            else await self._producer_owners.tag_with_owner(caller, producer_id)
         )
 
     def check_stream(self, method: AnyRpc, caller: Caller) -> None:
@@ -97,10 +97,10 @@ class Authorizer:
             self.check(method, None, caller)
         except RaftmqError as error:
             if method.is_administrative:
-                self._note_change(method, None, caller, error.reason)
+                self._audit_change(method, None, caller, error.reason)
             raise
         if method.is_administrative:
-            self._note_change(method, None, caller, "OK")
+            self._audit_change(method, None, caller, "OK")
 
     def _required_permissions(self, method: AnyRpc, caller: Caller) -> Sequence[Need]:
         if method.needs is None:
@@ -133,12 +133,12 @@ class Authorizer:
         try:
             response = await answer
         except RaftmqError as error:
-            self._note_change(method, request, caller, error.reason)
+            self._audit_change(method, request, caller, error.reason)
             raise
-        self._note_change(method, request, caller, "OK", *_keys_changed(method, request, response))
+        self._audit_change(method, request, caller, "OK", *_changed_access_keys(method, request, response))
         return response
 
-    def _note_change(self, method: AnyRpc, request: Any, caller: Caller, outcome: str, *more: str) -> None:
+    def _audit_change(self, method: AnyRpc, request: Any, caller: Caller, outcome: str, *more: str) -> None:
         if self.audit is None or (caller.kind is CallerKind.NODE and not _changes_access(method)):
             return
         needs = method.needs or ()
@@ -177,25 +177,25 @@ class Authorizer:
         if method.filters:
             sees = self.visibility_filter(caller)
             for path, names in method.filters.items():
-                _trim(response, path, names, sees)
+                _remove_hidden_items(response, path, names, sees)
         return response
 
     def visibility_filter(self, caller: Caller) -> Sees:
         """Return a predicate that says whether `caller` may describe a resource, given its type and name."""
         return allow_everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
 
-    async def serve_stream(self, method: AnyRpc, caller: Caller, serving: Awaitable[None]) -> None:
+    async def serve_stream_while_allowed(self, method: AnyRpc, caller: Caller, serving: Awaitable[None]) -> None:
         """Wait for a stream to end. Raises PermissionDenied if the caller loses permission first."""
         await self._run_while_allowed(lambda: self.check(method, None, caller), caller, serving)
 
     async def _run_while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(None) as waiting:
-                self._waiting[waiting] = check
+                self._waiting_calls[waiting] = check
                 try:
                     return await answer
                 finally:
-                    del self._waiting[waiting]
+                    del self._waiting_calls[waiting]
         except TimeoutError:
             if not waiting.expired():
                 raise
@@ -205,7 +205,7 @@ class Authorizer:
         """Recheck long-running calls after an ACL change, and end those whose callers no longer have permission."""
         for changed in list(self.on_rules_changed):
             changed()
-        for waiting, check in list(self._waiting.items()):
+        for waiting, check in list(self._waiting_calls.items()):
             try:
                 check()
             except RaftmqError:
@@ -213,7 +213,7 @@ class Authorizer:
                     waiting.reschedule(asyncio.get_running_loop().time())
 
 
-def _trim(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) -> None:
+def _remove_hidden_items(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) -> None:
     """Remove the items of the response's repeated field `path` that name a resource which the caller may not see.
 
     Items with an empty name are kept.
@@ -222,15 +222,15 @@ def _trim(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) ->
     rows = getattr(message, field)
     if below:
         for row in rows:
-            _trim(row, below, names, sees)
+            _remove_hidden_items(row, below, names, sees)
         return
-    kept = [row for row in rows if all(_is_seen(row, name, resource, sees) for name, resource in names.items())]
+    kept = [row for row in rows if all(_is_item_visible(row, name, resource, sees) for name, resource in names.items())]
     if len(kept) < len(rows):
         del rows[:]
         rows.extend(kept)
 
 
-def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
+def _is_item_visible(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
     name = row if field == ITSELF else getattr(row, field)
     return not name or sees(resource, name)
 
@@ -257,7 +257,7 @@ def _changes_access(method: AnyRpc) -> bool:
     return method.is_administrative and method.short_name.startswith("Access.")
 
 
-def _keys_changed(method: AnyRpc, request: Any, response: Any) -> tuple[str, ...]:
+def _changed_access_keys(method: AnyRpc, request: Any, response: Any) -> tuple[str, ...]:
     """Return the access keys that a call changed, for the audit log. `response` is a message or its bytes."""
     if method is rpc_methods.CREATE_ACCESS_KEY:
         key = (CreateAccessKeyResponse.FromString(response) if isinstance(response, bytes) else response).key

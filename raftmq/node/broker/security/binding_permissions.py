@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.auth.acl_rules import Operation, Resource, is_denied, rights
+from raftmq.common.auth.acl_rules import Operation, Resource, allowed_operations, is_denied
 from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.image import MetadataImage
@@ -28,7 +28,8 @@ def may_bind(request: Any, caller: Caller, image: MetadataImage) -> bool:
         (binding.exchange, Operation.WRITE, Resource.EXCHANGE, Operation.WRITE),
     )
     return all(
-        rights(rules, user, Resource.BINDING, name) & needed and not is_denied(rules, user, resource, name, usual)
+        allowed_operations(rules, user, Resource.BINDING, name) & needed
+        and not is_denied(rules, user, resource, name, usual)
         for name, needed, resource, usual in ends
         if name
     )
@@ -41,6 +42,6 @@ def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bo
     A request that is not forced removes no such bindings, so it always passes. For a forced request, the caller must be
     allowed to alter every exchange in the same virtual host, because any of those can be bound to the deleted one.
     """
-    wildcard = VirtualHost.from_broker_name(request.name).wildcard
-    allowed = rights(image.rules, caller.name, Resource.EXCHANGE, wildcard, caller.group_rules)
+    wildcard = VirtualHost.from_broker_name(request.name).acl_wildcard
+    allowed = allowed_operations(image.rules, caller.name, Resource.EXCHANGE, wildcard, caller.group_rules)
     return not request.force or bool(allowed & Operation.ALTER)

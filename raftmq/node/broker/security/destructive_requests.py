@@ -39,7 +39,9 @@ def keeps_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool
     wanted = replace(topic.settings, **changes)
     if policy_of_topic(image, replace(topic, settings=wanted)) != policy_of_topic(image, topic):
         return False  # A queue's label has its type, which decides the policy.
-    return _keeps_as_much(topic.settings, wanted) and not _drops_more(topic.settings.depth, wanted.depth)
+    return _retains_at_least_as_much(topic.settings, wanted) and not _is_tighter_backlog_limit(
+        topic.settings.depth, wanted.depth
+    )
 
 
 def creates_permanent_topic(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
@@ -47,21 +49,21 @@ def creates_permanent_topic(request: Any, _caller: Caller, _image: MetadataImage
     return not TOPIC_SETTINGS.explicit_values(request).get("unused_ms")
 
 
-def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
+def _retains_at_least_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
     """Return whether `wanted` retains at least as much as `present`, by age, size and compaction."""
-    after = _limits(wanted)
-    before = _limits(present)
+    after = _retention_limits(wanted)
+    before = _retention_limits(present)
     return all(limit >= former for limit, former in zip(after, before, strict=True))
 
 
-def _limits(settings: TopicSettings) -> tuple[float, ...]:
+def _retention_limits(settings: TopicSettings) -> tuple[float, ...]:
     """Return the retention limits: age, bytes, compaction lag, tombstone retention and idle time."""
     kept = (settings.retention_ms or inf, settings.retention_bytes or inf) if settings.deletes else (inf, inf)
     replaced = (settings.min_compaction_lag_ms, settings.delete_retention_ms) if settings.compacts else (inf, inf)
     return (*kept, *replaced, settings.unused_ms or inf)
 
 
-def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
+def _is_tighter_backlog_limit(present: DepthLimit, wanted: DepthLimit) -> bool:
     """Return whether changing a backlog limit from `present` to `wanted` could drop records that are now kept."""
     if not wanted or wanted.holds_back:
         return False
@@ -82,11 +84,11 @@ def keeps_messages(request: Any, caller: Caller, image: MetadataImage) -> bool:
     present = QueueSettings() if existing_group is None else existing_group.own_settings
     if wanted.retention not in (KEEPS_LOG, present.retention):
         return False
-    drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)
+    drops = _is_tighter_backlog_limit(present.depth, wanted.depth) or _discards_messages_sooner(present, wanted)
     return not drops or (wanted.retention == KEEPS_LOG and skips_no_messages(request, caller, image))
 
 
-def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
+def _discards_messages_sooner(present: QueueSettings, wanted: QueueSettings) -> bool:
     """Return whether the `wanted` settings discard unprocessed messages sooner than `present`, or drop messages that
     `present` would dead-letter.
     """

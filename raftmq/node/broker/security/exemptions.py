@@ -18,14 +18,14 @@ def is_exempt(need: Need, request: Any, caller: Caller, image: MetadataImage) ->
     return need.unless is not None and CONDITIONS[need.unless](request, caller, image)
 
 
-def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
+def _affects_only_one_queue_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
     """Return whether a request affects only one work queue (queue group), and leaves the message in the log for the
     topic's other readers.
     """
     return bool(request.group) and destructive_requests.skips_no_messages(request, caller, image)
 
 
-def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> bool:
+def _is_own_password_change(request: Any, caller: Caller, _image: MetadataImage) -> bool:
     """Return whether a user is replacing their own password.
 
     Adding a first password does not count, because it would turn a temporary certificate or token into permanent
@@ -45,8 +45,8 @@ CONDITIONS: Mapping[Exemption, Callable[[Any, Caller, MetadataImage], bool]] = {
     Exemption.DECLARES: lambda request, *_: not request.HasField("replaced_label"),
     Exemption.HAS_NO_GROUPS: lambda request, *_: not request.queue_groups,
     Exemption.IS_ABOUT_CALLER: lambda request, caller, _: request.user == caller.name,
-    Exemption.IS_OF_ONE_GROUP: _is_of_one_group,
-    Exemption.IS_OWN_PASSWORD: _is_own_password,
+    Exemption.IS_OF_ONE_GROUP: _affects_only_one_queue_group,
+    Exemption.IS_OWN_PASSWORD: _is_own_password_change,
     Exemption.IS_UNFORCED: lambda request, *_: not request.force,
     Exemption.MAY_BIND: binding_permissions.may_bind,
     Exemption.MAY_UNBIND_SOURCES: binding_permissions.may_unbind_sources,

@@ -31,19 +31,19 @@ CLIENTS_MAX = 10_000
 """Maximum number of clients with buckets. Beyond it, the least recently seen clients' buckets are reset."""
 
 
-class Bucket:
+class QuotaTokenBucket:
     """A token bucket that holds up to one second of tokens. It does no IO; times are monotonic seconds."""
 
-    __slots__ = ("_at", "_tokens")
+    __slots__ = ("_refilled_at", "_tokens")
 
     def __init__(self, rate: float, now: float) -> None:
         self._tokens = max(1.0, rate)
-        self._at = now
+        self._refilled_at = now
 
     def wait_s(self, rate: float, now: float) -> float:
         """Return the seconds until the balance is positive, or 0 if it is. `rate` is in tokens per second, above 0."""
-        self._tokens = min(max(1.0, rate), self._tokens + (now - self._at) * rate)
-        self._at = now
+        self._tokens = min(max(1.0, rate), self._tokens + (now - self._refilled_at) * rate)
+        self._refilled_at = now
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
     @property
@@ -68,7 +68,7 @@ class Quotas:
         """The throttled clients, each with the time of its last rejection or delay and the quota's name."""
         self._controller = controller
         self._now = now
-        self._buckets: OrderedDict[str, tuple[ClientQuotaSet, dict[str, Bucket]]] = OrderedDict()
+        self._buckets: OrderedDict[str, tuple[ClientQuotaSet, dict[str, QuotaTokenBucket]]] = OrderedDict()
 
     @property
     def active(self) -> bool:
@@ -79,7 +79,7 @@ class Quotas:
         quota, wait_s = self._longest_wait(client, method, _quotas_checked_for(method))
         if wait_s > 0:
             self.refused[quota] += 1
-            self._note(client, quota)
+            self._note_throttled(client, quota)
             raise QuotaExceeded(
                 f"client {client} has exceeded its quota {quota} on this node",
                 retry_after_ms=int(wait_s * 1000) + 1,
@@ -115,7 +115,7 @@ class Quotas:
         quota, wait_s = self._longest_wait(client, method, names)
         if wait_s > 0:
             self.delayed[quota] += 1
-            self._note(client, quota)
+            self._note_throttled(client, quota)
         while wait_s > 0:
             await asyncio.sleep(min(wait_s, 1.0))  # quotas may have been raised meanwhile
             quota, wait_s = self._longest_wait(client, method, names)
@@ -135,7 +135,7 @@ class Quotas:
         since = self._now() - within_s
         return [(client, quota) for client, (at, quota) in reversed(self.held.items()) if at >= since]
 
-    def _note(self, client: str, quota: str) -> None:
+    def _note_throttled(self, client: str, quota: str) -> None:
         self.held[client] = self._now(), quota
         self.held.move_to_end(client)
         if len(self.held) > CLIENTS_MAX:
@@ -176,18 +176,18 @@ class Quotas:
         buckets = self._buckets_of(client, quota)
         bucket = buckets.get(name)
         if bucket is None:
-            bucket = buckets[name] = Bucket(rate, self._now())
+            bucket = buckets[name] = QuotaTokenBucket(rate, self._now())
         bucket.take(amount)
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
         quotas = self._controller.image.quotas
-        return quotas.get(client) or next(filter(None, map(quotas.get, (*_other_names(client), DEFAULT))), None)
+        return quotas.get(client) or next(filter(None, map(quotas.get, (*_legacy_client_names(client), DEFAULT))), None)
 
     def _node_share(self) -> float:
         nodes = self._controller.image.nodes.values()
         return 1 / max(1, sum(not node.fenced for node in nodes))
 
-    def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, Bucket]:
+    def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, QuotaTokenBucket]:
         """Return the client's buckets. Setting its quota, even to the same values, resets them and clears any debt."""
         cached = self._buckets.get(client)
         if cached is None or cached[0] is not quota:
@@ -198,37 +198,37 @@ class Quotas:
         return cached[1]
 
 
-class Allowance:
+class StreamAllowance:
     """Accounts for the client quota and the memory that one stream's in-flight requests use. It is for streams that
     reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
     """
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: AnyRpc) -> None:
         self._quotas = quotas
-        self._budget = budget
+        self._memory_budget = budget
         self._client = client
         self._method = method
-        self._taken = 0
+        self._in_flight_bytes = 0
 
     def take(self, size: int) -> None:
         """Account for a new in-flight request of `size` bytes, or raise QuotaExceeded or MemoryPressure."""
-        self._budget.check(size)
+        self._memory_budget.check(size)
         if self._quotas.active:
             self._quotas.admit(self._client, self._method, size)
-        self._budget.take(size)
-        self._taken += size
+        self._memory_budget.take(size)
+        self._in_flight_bytes += size
 
     def release(self, size: int) -> None:
         """Release the memory of answered requests that total `size` bytes."""
-        self._budget.release(size)
-        self._taken -= size
+        self._memory_budget.release(size)
+        self._in_flight_bytes -= size
 
     def end(self) -> None:
         """Release the memory of all requests still in flight, because the stream has ended."""
-        self.release(self._taken)
+        self.release(self._in_flight_bytes)
 
 
-def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> str:
+def quota_client_name(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> str:
     """Return the client id in the call's metadata, or else "@" and the gRPC `peer` without its port.
 
     Raises InvalidArgument for a malformed client id.
@@ -243,12 +243,12 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
     return f"@{peer.rpartition(':')[0] or peer}"
 
 
-def client_at(host: str) -> str:
+def client_name_for_host(host: str) -> str:
     """Return the name ("@" and the host) under which quotas apply to a client without a client id, on any listener."""
     return f"@{peer_host(host)}"
 
 
-def _other_names(client: str) -> tuple[str, ...]:
+def _legacy_client_names(client: str) -> tuple[str, ...]:
     """Return the names under which older releases stored the quota of a client that is known only by IP address."""
     if not client.startswith(("@ipv4:", "@ipv6:")):
         return ()

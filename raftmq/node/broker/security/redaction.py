@@ -13,13 +13,13 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
 from raftmq.node.broker.dispatch.method_table import Respond
-from raftmq.node.partition.leader.queue_full import hide_group
+from raftmq.node.partition.leader.queue_full import redact_group_name
 from raftmq.v1 import exchanges_pb2
 
 
 def redact_error(error: QueueFull, sees: Sees) -> QueueFull:
     """Return `error` without the names of consumer groups and queues that the caller may not see."""
-    return hide_group(error, partial(sees, Resource.GROUP))
+    return redact_group_name(error, partial(sees, Resource.GROUP))
 
 
 def with_redaction(settle: Respond, sees: Sees) -> Respond:

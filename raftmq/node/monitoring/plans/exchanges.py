@@ -50,41 +50,42 @@ async def delete_exchange(planning: PlanContext, request: exchanges_pb2.DeleteEx
 async def bind(planning: PlanContext, request: exchanges_pb2.BindRequest) -> Draft:
     await planning.validate(rpc_methods.BIND, request)
     return Draft(
-        f"{_records(request)} will be routed to {_destination(request.binding)}.",
+        f"{_describe_matching_records(request)} will be routed to {_format_destination(request.binding)}.",
         rpc_methods.BIND,
         [request],
         "Added the binding.",
-        _command("bind", request),
+        _cli_command("bind", request),
     )
 
 
 async def unbind(planning: PlanContext, request: exchanges_pb2.UnbindRequest) -> Draft:
     await planning.authorize(rpc_methods.UNBIND, request)
     return Draft(
-        f"{_records(request)} will no longer be routed to {_destination(request.binding)} by this binding.",
+        f"{_describe_matching_records(request)} will no longer be routed to {_format_destination(request.binding)} by "
+        f"this binding.",
         rpc_methods.UNBIND,
         [request],
         "Removed the binding.",
-        _command("unbind", request),
+        _cli_command("unbind", request),
     )
 
 
-def _destination(binding: exchanges_pb2.Binding) -> str:
+def _format_destination(binding: exchanges_pb2.Binding) -> str:
     return f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"
 
 
-def _headers(binding: exchanges_pb2.Binding) -> list[str]:
+def _format_headers(binding: exchanges_pb2.Binding) -> list[str]:
     return [f"{header.name}={header.value.decode(errors='replace')}" for header in binding.headers]
 
 
-def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
+def _describe_matching_records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
     binding = request.binding
     joint = " or " if binding.match == exchanges_pb2.HEADER_MATCH_ANY else " and "
-    fitting = binding.routing_key or joint.join(_headers(binding))
+    fitting = binding.routing_key or joint.join(_format_headers(binding))
     return f"Records of {request.exchange}" + (f" that match {fitting}" if fitting else "")
 
 
-def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
+def _cli_command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
     """Return the CLI command that does the same bind or unbind, or "" if the binding has a label, for which the CLI has
     no option.
     """
@@ -98,7 +99,7 @@ def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.Unbin
             topic=binding.topic,
             to_exchange=binding.exchange,
             routing_key=binding.routing_key,
-            header=_headers(binding),
+            header=_format_headers(binding),
             match="any" if binding.match == exchanges_pb2.HEADER_MATCH_ANY else None,
         )
     )

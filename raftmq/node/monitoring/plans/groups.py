@@ -59,7 +59,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         rpc_methods.RESET_OFFSETS,
         _reset_requests_by_offset(request, offsets) if to == "latest" else [request],
         "Reset the offsets.",
-        _reset_command(request),
+        _reset_cli_command(request),
         lines,
         skipped > 0,
         unchanged_check(look, facts(offsets), "the group's offsets or the topic's records have changed"),
@@ -82,7 +82,7 @@ def _reset_requests_by_offset(
     return requests
 
 
-def _reset_command(request: groups_pb2.ResetOffsetsRequest) -> str:
+def _reset_cli_command(request: groups_pb2.ResetOffsetsRequest) -> str:
     place: dict[str, Any]
     match request.WhichOneof("to"):
         case "shift":

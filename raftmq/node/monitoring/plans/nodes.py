@@ -18,7 +18,7 @@ from raftmq.v1 import cluster_pb2
 
 async def drain_node(planning: PlanContext, request: cluster_pb2.DrainNodeRequest) -> Draft:
     summary = f"Node {request.node_id} will be drained, and gets no new replicas until it is returned to service."
-    return await _operation(
+    return await _preview_operation(
         planning, rpc_methods.DRAIN_NODE, request, summary, command("cluster drain", request.node_id)
     )
 
@@ -27,7 +27,7 @@ async def add_node(planning: PlanContext, request: cluster_pb2.AddNodeRequest) -
     peer = f"{request.peer_host}:{request.peer_port}" if request.peer_host else ""
     summary = f"Node {request.node_id} will be able to hold replicas and lead partitions."
     line = command("cluster add-node", request.node_id, peer=peer)
-    return await _operation(planning, rpc_methods.ADD_NODE, request, summary, line)
+    return await _preview_operation(planning, rpc_methods.ADD_NODE, request, summary, line)
 
 
 async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRequest) -> Draft:
@@ -40,7 +40,7 @@ async def move_replica(planning: PlanContext, request: cluster_pb2.MoveReplicaRe
     line = command(
         "cluster move-replica", request.topic, request.partition, from_=request.from_node_id, to=request.to_node_id
     )
-    return await _operation(planning, rpc_methods.MOVE_REPLICA, request, summary, line)
+    return await _preview_operation(planning, rpc_methods.MOVE_REPLICA, request, summary, line)
 
 
 async def change_replication_factor(
@@ -53,15 +53,15 @@ async def change_replication_factor(
     elif factor < 3:
         summary += " Afterwards, the failure of one node stops it."
     line = command("topic alter", request.topic, f"replication_factor={factor}")
-    return await _operation(planning, rpc_methods.CHANGE_REPLICATION_FACTOR, request, summary, line)
+    return await _preview_operation(planning, rpc_methods.CHANGE_REPLICATION_FACTOR, request, summary, line)
 
 
 async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) -> Draft:
     summary = "Replicas and leaderships will be spread evenly over the nodes."
-    return await _operation(planning, rpc_methods.BALANCE, request, summary, command("cluster balance"))
+    return await _preview_operation(planning, rpc_methods.BALANCE, request, summary, command("cluster balance"))
 
 
-async def _operation(
+async def _preview_operation(
     planning: PlanContext, method: Method[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
     def planned_moves(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:

@@ -15,7 +15,7 @@ from raftmq.health.assessment import count, format_numbers
 from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
-from raftmq.node.broker.queues.redrive_to_source import check_duplicates, origins_of
+from raftmq.node.broker.queues.redrive_to_source import check_duplicate_delivery, source_queues_of
 from raftmq.node.monitoring.dead_letters import CHOSEN_MAX
 from raftmq.node.monitoring.plans.plan_builder import (
     Draft,
@@ -41,7 +41,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     settings = QueueSettings(**values)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
     await planning.validate(rpc_methods.SET_GROUP, request)
-    look = partial(_identity, change.topic, change.group)
+    look = partial(_group_id_and_version, change.topic, change.group)
     if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} already has a queue group {change.group}", field="group")
     begin = "at the first record" if settings.start == "earliest" else "with new records"
@@ -51,7 +51,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
         rpc_methods.SET_GROUP,
         [request],
         f"Created queue group {change.group}.",
-        _set_command(change, values),
+        _set_cli_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses],
         bool(losses),
         unchanged_check(look, None, "the group has been created in the meantime"),
@@ -64,14 +64,14 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     await planning.authorize(rpc_methods.SET_GROUP, request)
     if not values:
         raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
-    group = _group(planning, change.topic, change.group)
+    group = _require_queue_group(planning, change.topic, change.group)
     after = replace(group.own_settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
     await planning.validate(rpc_methods.SET_GROUP, request)
     summary = f"Queue group {group.name} will be changed without interrupting its consumers."
     outcome = "Saved the settings."
-    label = _label(planning, change.topic, group.name)
+    label = _queue_display_name(planning, change.topic, group.name)
     if values == {"paused": True}:
         summary = f"Delivery to {label} will pause. Consumers can still settle the messages that they hold."
         outcome = f"Paused {label}."
@@ -84,10 +84,10 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         rpc_methods.SET_GROUP,
         [request],
         outcome,
-        _set_command(change, values),
+        _set_cli_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses],
         bool(losses),
-        _same_group_check(change.topic, group),
+        _group_unchanged_check(change.topic, group),
     )
 
 
@@ -109,14 +109,14 @@ def _drops_on_overflow(settings: QueueSettings) -> bool:
     return settings.at_overflow == "drop" and bool(settings.depth) and not settings.depth.holds_back
 
 
-def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
+def _set_cli_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
     return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.format_assignments(values))
 
 
 async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueSubject) -> Draft:
     request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
     await planning.authorize(rpc_methods.DELETE_GROUP, request)
-    group = _group(planning, queue.topic, queue.group)
+    group = _require_queue_group(planning, queue.topic, queue.group)
     return Draft(
         f"Queue group {group.name} will be deleted, with its delivery state and its dead letters.",
         rpc_methods.DELETE_GROUP,
@@ -125,13 +125,13 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
         command("queue delete", queue.topic, queue.group),
         ["The records stay in the topic. Workers that keep running recreate the group, with the default settings."],
         loses_data=True,
-        guard=_same_group_check(queue.topic, group),
+        guard=_group_unchanged_check(queue.topic, group),
     )
 
 
 async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupRequest) -> Draft:
     await planning.authorize(rpc_methods.RESUME_GROUP, request)
-    group = _group(planning, request.topic, request.group)
+    group = _require_queue_group(planning, request.topic, request.group)
 
     def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
         for failure in answers[0].failures:
@@ -149,18 +149,18 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
 
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
     await planning.authorize(rpc_methods.PURGE, request)
-    group = _group(planning, request.topic, request.group)
+    group = _require_queue_group(planning, request.topic, request.group)
     waiting = await _count_waiting(planning, request.topic, request.group, request.partitions)
     return Draft(
-        f"All waiting messages of {_label(planning, request.topic, group.name)} will be purged: {waiting:,} now, "
-        "plus any that arrive meanwhile.",
+        f"All waiting messages of {_queue_display_name(planning, request.topic, group.name)} will be purged: "
+        f"{waiting:,} now, plus any that arrive meanwhile.",
         rpc_methods.PURGE,
         [request],
         lambda answers: f"Purged {count(answers[0].purged, 'message')}.",
         command("queue purge", request.topic, request.group, partition=list(request.partitions)),
         ["Dead letters and unacknowledged messages are kept. Other groups are not affected."],
         loses_data=True,
-        guard=_same_group_check(request.topic, group),
+        guard=_group_unchanged_check(request.topic, group),
     )
 
 
@@ -171,23 +171,23 @@ async def _count_waiting(planning: PlanContext, topic: str, group: str, partitio
     return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
 
 
-def _label(planning: PlanContext, topic: str, group: str) -> str:
+def _queue_display_name(planning: PlanContext, topic: str, group: str) -> str:
     """Return the name by which users know a work queue (queue group)."""
     return queue_name(planning.view.topic(topic), group) or group
 
 
-def _group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
+def _require_queue_group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
     return QueueGroupMethods(planning.view).group(topic, name)
 
 
-async def _identity(topic: str, name: str, planning: PlanContext) -> tuple[int, int] | None:
+async def _group_id_and_version(topic: str, name: str, planning: PlanContext) -> tuple[int, int] | None:
     group = planning.view.controller.queue_groups.find_group(topic, name)
     return None if group is None else (group.id, group.version)
 
 
-def _same_group_check(topic: str, group: QueueGroupRecord) -> Any:
+def _group_unchanged_check(topic: str, group: QueueGroupRecord) -> Any:
     why = f"queue group {group.name} was altered, or recreated"
-    return unchanged_check(partial(_identity, topic, group.name), (group.id, group.version), why)
+    return unchanged_check(partial(_group_id_and_version, topic, group.name), (group.id, group.version), why)
 
 
 # -- dead letters ------------------------------------------------------------------------------------------------------
@@ -198,17 +198,17 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
     counted = await _count_dead_letters(planning, change, redrivable=True)
     requests = _requests_for_previewed(queue_pb2.RedriveRequest, change, counted)
     number = sum(request.max_messages for request in requests)
-    details = _details(counted, counted.total - counted.looping - number)
+    details = _summarize_causes(counted, counted.total - counted.looping - number)
     if counted.looping:
         details.append(f"{counted.looping:,} more will stay, because they have reached redrives_max.")
     return Draft(
         f"{count(number, 'dead letter')} will be redriven to {change.group}, with a new set of attempts.",
         rpc_methods.REDRIVE,
         requests,
-        partial(_outcome, "redriven", "Redrove", number),
-        _command("redrive", change, counted),
+        partial(_dead_letter_result_text, "redriven", "Redrove", number),
+        _dead_letter_cli_command("redrive", change, counted),
         details,
-        guard=partial(_check_still_parked, requests),
+        guard=partial(_check_still_dead_lettered, requests),
     )
 
 
@@ -223,20 +223,20 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
         f"{count(number, 'dead letter')} will be dropped permanently from {change.group}.",
         rpc_methods.DROP_PARKED,
         requests,
-        partial(_outcome, "dropped", "Dropped", number),
-        _command("drop", change, counted),
-        _details(counted, counted.total - number),
+        partial(_dead_letter_result_text, "dropped", "Dropped", number),
+        _dead_letter_cli_command("drop", change, counted),
+        _summarize_causes(counted, counted.total - number),
         loses_data=True,
-        guard=partial(_check_still_parked, requests),
+        guard=partial(_check_still_dead_lettered, requests),
     )
 
 
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
     await planning.authorize(rpc_methods.MOVE_BACK, request)
-    group = _group(planning, request.topic, request.group)
+    group = _require_queue_group(planning, request.topic, request.group)
     image = planning.view.image
-    origins = origins_of(image, request.topic)
-    warning = check_duplicates(image, origins, planning.visibility_filter, allow=request.allow_duplicates)
+    origins = source_queues_of(image, request.topic)
+    warning = check_duplicate_delivery(image, origins, planning.visibility_filter, allow=request.allow_duplicates)
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
     by_name = {origin.topic.name: origin.topic for origin in origins}
     topics = [topic for name, topic in by_name.items() if planning.visibility_filter(Resource.TOPIC, name)]
@@ -258,7 +258,8 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
         return f"Moved {count(response.moved, 'message')} back.{skipped}" + " More remain." * (not response.is_complete)
 
     return Draft(
-        f"{count(request.max_messages, 'message')} will be moved from {_label(planning, request.topic, group.name)} "
+        f"{count(request.max_messages, 'message')} will be moved from "
+        f"{_queue_display_name(planning, request.topic, group.name)} "
         "back to the queues that they came from." + f" Warning: {warning}." * bool(warning),
         rpc_methods.MOVE_BACK,
         [request],
@@ -266,7 +267,7 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
         command("queue move-back", request.topic, request.group, max=limit or None, allow_duplicates=bool(warning)),
         details,
         loses_data=drops,
-        guard=_same_group_check(request.topic, group),
+        guard=_group_unchanged_check(request.topic, group),
     )
 
 
@@ -276,7 +277,7 @@ async def _count_dead_letters(
     request = monitoring_pb2.CountDeadLettersRequest(
         topic=change.topic,
         group=change.group,
-        partition=_partition(change),
+        partition=_selected_partition(change),
         filter=change.filter,
         max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX),
         redrivable=redrivable,
@@ -296,7 +297,7 @@ async def _count_dead_letters(
     return counted
 
 
-def _partition(change: plans_pb2.LettersChange) -> int | None:
+def _selected_partition(change: plans_pb2.LettersChange) -> int | None:
     return change.partition if change.HasField("partition") else None
 
 
@@ -319,7 +320,7 @@ def _requests_for_previewed(
     return requests
 
 
-async def _check_still_parked(requests: Sequence[Any], planning: PlanContext) -> None:
+async def _check_still_dead_lettered(requests: Sequence[Any], planning: PlanContext) -> None:
     gone = 0
     for request in requests:
         pinned = monitoring_pb2.LetterFilter(offsets=request.filter.offsets, parked_before=request.filter.parked_before)
@@ -331,7 +332,7 @@ async def _check_still_parked(requests: Sequence[Any], planning: PlanContext) ->
         raise outdated_error(f"{gone:,} of the selected dead letters have already been redriven or dropped")
 
 
-def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
+def _summarize_causes(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
     """Summarize why the messages were dead-lettered. `beyond` is the number of matches that exceed the plan's limit."""
     shown = counted.causes[:CAUSES_SHOWN]
     lines = [
@@ -342,7 +343,7 @@ def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> l
     return [*lines, f"{beyond:,} more will need another plan."] if beyond else lines
 
 
-def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> str:
+def _dead_letter_result_text(column: str, done: str, planned: int, answers: Sequence[Any]) -> str:
     parts = [part for answer in answers for part in answer.partitions]
     number = sum(getattr(part, column) for part in parts)
     for part in parts:
@@ -354,7 +355,9 @@ def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> st
     return f"{done} {count(number, 'dead letter')}.{fewer}"
 
 
-def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse) -> str:
+def _dead_letter_cli_command(
+    verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
+) -> str:
     """Return the equivalent command line, or "" if its options cannot express the filter."""
     wanted = change.filter
     is_exact = wanted.HasField("error") or (wanted.HasField("reason") and not wanted.reason)
@@ -365,7 +368,7 @@ def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2
         f"queue {verb}",
         change.topic,
         change.group,
-        partition=_partition(change),
+        partition=_selected_partition(change),
         offset=list(wanted.offsets),
         reason=wanted.reason,
         error_contains=wanted.error_contains,

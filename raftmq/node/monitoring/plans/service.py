@@ -25,8 +25,8 @@ from raftmq.errors import (
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.method_table import MethodHandler, NodeTarget, unary
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.monitoring.plans import exchanges, groups, nodes, queues, topics
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated_error
@@ -77,7 +77,7 @@ class PlanService:
             unary(rpc_methods.APPLY_PLAN, self.apply, target=self._node_of_plan),
         ]
 
-    def _owner(self, context: CallContext) -> str:
+    def _plan_owner_name(self, context: CallContext) -> str:
         """Return the owner name under which the caller's previewed changes (plans) are stored. Without ACLs, all
         callers share one owner.
         """
@@ -95,12 +95,12 @@ class PlanService:
             error.outcome = Outcome.NOT_APPLIED
             raise
         plan = plans_pb2.Plan(
-            plan_id=self._store_plan(draft, self._owner(context)),
+            plan_id=self._store_plan(draft, self._plan_owner_name(context)),
             summary=draft.summary,
             details=draft.details,
             loses_data=draft.loses_data,
             command=draft.command,
-            expires_in=milliseconds(1000 * KEPT_S),
+            expires_in=duration_from_ms(1000 * KEPT_S),
         )
         return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
 
@@ -117,16 +117,20 @@ class PlanService:
         self._plans[name] = _StoredPlan(draft, owner, now + KEPT_S)
         return name
 
-    def _node_of_plan(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
+    def _node_of_plan(self, request: plans_pb2.ApplyPlanRequest) -> NodeTarget | None:
         match = _ID.fullmatch(request.plan_id)
         if match is None:
             raise InvalidArgument("must be a plan id, such as 2-9f41c07be3a5", field="plan_id")
         node = NodeId(int(match[1]))
-        return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
+        return NodeTarget(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
     async def apply(self, request: plans_pb2.ApplyPlanRequest, context: CallContext) -> plans_pb2.ApplyPlanResponse:
         kept = self._plans.get(request.plan_id)
-        if kept is None or kept.owner != self._owner(context) or kept.expires <= asyncio.get_running_loop().time():
+        if (
+            kept is None
+            or kept.owner != self._plan_owner_name(context)
+            or kept.expires <= asyncio.get_running_loop().time()
+        ):
             raise UnknownPlan(
                 f"there is no plan {request.plan_id}: plans (previewed changes) are kept for {KEPT_S // 60} minutes, "
                 "only for their creator, and not across a node restart. Preview the change again",
@@ -134,7 +138,7 @@ class PlanService:
             )
         response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())
         if request.validate_only:
-            await _check(kept.draft, PlanContext(self._view, self._dispatcher, context))
+            await _authorize_and_revalidate(kept.draft, PlanContext(self._view, self._dispatcher, context))
             return response
         if kept.applied is None:
             planning = PlanContext(self._view, self._dispatcher, CallContext.for_new_call(APPLY_MS, context.caller))
@@ -148,7 +152,7 @@ class PlanService:
         return response
 
 
-async def _check(draft: Draft, planning: PlanContext) -> None:
+async def _authorize_and_revalidate(draft: Draft, planning: PlanContext) -> None:
     for request in draft.requests:
         await planning.authorize(draft.method, request)
     if draft.guard is not None:
@@ -161,7 +165,7 @@ async def _check(draft: Draft, planning: PlanContext) -> None:
 async def _execute_plan(draft: Draft, planning: PlanContext) -> str | RaftmqError:
     answers: list[Any] = []
     try:
-        await _check(draft, planning)
+        await _authorize_and_revalidate(draft, planning)
         for request in draft.requests:
             answers.append(await planning.change(draft.method, request))  # noqa: PERF401  they count after an error
         return draft.outcome if isinstance(draft.outcome, str) else draft.outcome(answers)

@@ -77,7 +77,7 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         ),
         [*lines, *losses],
         bool(losses),
-        _same_topic_check(topic),
+        _topic_unchanged_check(topic),
     )
 
 
@@ -121,7 +121,7 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
             *([f"Its queue groups will be deleted too: {', '.join(groups)}."] if groups else []),
         ],
         loses_data=True,
-        guard=_same_topic_check(topic),
+        guard=_topic_unchanged_check(topic),
     )
 
 
@@ -131,7 +131,7 @@ async def _describe_topic(planning: PlanContext, name: str) -> broker_pb2.TopicI
     return topic
 
 
-def _same_topic_check(topic: broker_pb2.TopicInfo) -> Any:
+def _topic_unchanged_check(topic: broker_pb2.TopicInfo) -> Any:
     name = topic.name
 
     async def look(planning: PlanContext) -> tuple[int, int]:

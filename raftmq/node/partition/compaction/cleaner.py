@@ -56,9 +56,9 @@ class LogCleaner:
         self._reader = reader
         self._due: dict[GroupId, None] = {}
         """Groups that are waiting for a step, in order."""
-        self._failed: dict[GroupId, CompactionState] = {}
+        self._groups_failed_once: dict[GroupId, CompactionState] = {}
         """Groups whose last slice failed for the first time."""
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
         self.slices = 0
         """Number of slices written or discarded since the process started."""
 
@@ -66,14 +66,14 @@ class LogCleaner:
         """Schedule `replica` for the log cleaner if it has compaction work."""
         if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
-            self._wake.set()
+            self._wake_event.set()
 
     async def run(self) -> None:
         """Run compaction steps in the background until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            await self._wake.wait()
-            self._wake.clear()
+            await self._wake_event.wait()
+            self._wake_event.clear()
             while self._due:
                 group_id = next(iter(self._due))
                 del self._due[group_id]
@@ -95,7 +95,7 @@ class LogCleaner:
         except (DataLoss, Unavailable) as error:
             self._on_read_error(replica, compaction_state, order, error)
             return True
-        self._failed.pop(group_id, None)
+        self._groups_failed_once.pop(group_id, None)
         self.slices += 1
         if compaction_state.offer(made):
             self._replicas.touch(group_id)
@@ -110,11 +110,11 @@ class LogCleaner:
         other read. A replica that cannot be rebuilt stops compacting, keeps its log as it is, and continues to serve
         reads."""
         is_current = compaction_state.is_current(order) and self._replicas.group(replica.id) is replica
-        compaction_state.withdraw()
+        compaction_state.discard_step()
         if isinstance(error, Unavailable) or not is_current:
             self._due[replica.id] = None  # the failure is temporary, or the data has been removed
-        elif self._failed.get(replica.id) is not compaction_state:
-            self._failed[replica.id] = compaction_state
+        elif self._groups_failed_once.get(replica.id) is not compaction_state:
+            self._groups_failed_once[replica.id] = compaction_state
             self._due[replica.id] = None
         else:
             _log.error("a partition cannot be compacted", group=replica.id, error=error.message)

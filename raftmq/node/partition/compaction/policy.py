@@ -43,7 +43,7 @@ LITTLE_MS = 15_000
 
 
 @frozen
-class Compaction:
+class CompactionSettings:
     """A topic's log compaction settings: how long tombstones are kept, the minimum and maximum compaction lag, and the
     minimum dirty ratio. Times are in milliseconds.
     """
@@ -63,7 +63,7 @@ class Compaction:
 
 def plan_compaction(
     extents: Extents,
-    compaction: Compaction,
+    compaction: CompactionSettings,
     *,
     folded: Offset,
     base_bytes: int,
@@ -80,8 +80,8 @@ def plan_compaction(
     be compacted to. `needed_from` is the first entry that a lagging replica lacks. Up to `held_bytes_max` bytes of
     entries are kept for that replica.
     """
-    ready = _count_compactable(extents, compaction, most, wall_ms, little_ms)
-    ready = extents.releasable(ready, needed_from, held_bytes_max)
+    ready = _count_compactable_extents(extents, compaction, most, wall_ms, little_ms)
+    ready = extents.deletable_count(ready, needed_from, held_bytes_max)
     new = [extents[at] for at in range(ready) if extents[at].next_offset > folded and extents[at].record_bytes]
     if not new:
         return None
@@ -96,7 +96,9 @@ def plan_compaction(
     return last.next_offset, LogIndex(last.last_index + 1)
 
 
-def _count_compactable(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
+def _count_compactable_extents(
+    extents: Extents, compaction: CompactionSettings, most: Offset, wall_ms: int, quiet_ms: int
+) -> int:
     """Return how many of the oldest ranges of log entries may be compacted now. They must end by offset `most` and be
     older than the topic's minimum compaction lag.
     """
@@ -116,13 +118,13 @@ class Compactor:
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
         """Create the compaction policy. The callback `hold` saves a separate copy of the records that work queues
-        (queue groups) still need (see ``LogMaintenance.hold_before_trim``).
+        (queue groups) still need (see ``LogMaintenance.set_pre_trim_callback``).
         """
-        self.settings: dict[GroupId, Compaction] = {}
+        self.settings: dict[GroupId, CompactionSettings] = {}
         """The settings of the partitions of compacted topics."""
         self.little_ms = LITTLE_MS
-        self._hold = hold
-        self._proposed: set[GroupId] = set()
+        self._save_needed_records = hold
+        self._groups_with_proposal: set[GroupId] = set()
         """Groups with an undecided ``CompactCommand`` that this node proposed."""
 
     def propose(self, replica: Replica, stamp: Stamp, needed_from: LogIndex, held_bytes_max: int) -> bool:
@@ -132,16 +134,16 @@ class Compactor:
         """
         machine = replica.machine
         wanted = self.settings.get(replica.id)
-        if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
+        if wanted is None or replica.id in self._groups_with_proposal or not isinstance(machine, PartitionMachine):
             return False
         if replica.compaction_state.is_due(replica):
             return False
-        command = self._command(replica, machine, wanted, stamp.wall_ms, needed_from, held_bytes_max)
+        command = self._build_compact_command(replica, machine, wanted, stamp.wall_ms, needed_from, held_bytes_max)
         if command is None:
             return False
 
         def on_done(_answer: object) -> None:
-            self._proposed.discard(replica.id)
+            self._groups_with_proposal.discard(replica.id)
 
         try:
             replica.propose_command(
@@ -149,14 +151,14 @@ class Compactor:
             )
         except RaftError:
             return False  # leadership is being transferred, or the quorum is slow: retry at the next check
-        self._proposed.add(replica.id)
+        self._groups_with_proposal.add(replica.id)
         return True
 
-    def _command(
+    def _build_compact_command(
         self,
         replica: Replica,
         machine: PartitionMachine,
-        wanted: Compaction,
+        wanted: CompactionSettings,
         wall_ms: int,
         needed_from: LogIndex,
         held_bytes_max: int,
@@ -192,6 +194,6 @@ class Compactor:
         """
         most = machine.compactable_before()
         queues = machine.queues
-        if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
-            self._hold(group_id, idle)
+        if queues and most < (idle := min(machine.last_stable_offset, queues.finished_below_offset())):
+            self._save_needed_records(group_id, idle)
         return most

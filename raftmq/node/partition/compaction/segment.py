@@ -1,6 +1,6 @@
 """The compacted segment of a replica: how records move into it from the log, and how they are read.
 
-Its content is a pure function B(F, T, L) of the log and of three offsets that only grow (``SegmentRow``):
+Its content is a pure function B(F, T, L) of the log and of three offsets that only grow (``SegmentSummary``):
 
 - F (`before`): it holds the latest record per key among the records before F, and the records without a key;
 - T (`deletions_before`, at most F): it holds no tombstone before T;
@@ -37,7 +37,7 @@ from typing import NamedTuple
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
 from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter
-from raftmq.core.records.batch import open_record_set
+from raftmq.core.records.batch import decode_record_set
 from raftmq.core.records.column_decoder import decode_keys
 from raftmq.core.records.compacted_segment import (
     DELETION,
@@ -46,25 +46,25 @@ from raftmq.core.records.compacted_segment import (
     ROW,
     CorruptSegment,
     KeyIndexEntry,
-    SegmentRow,
+    SegmentSummary,
     WholeBatch,
-    decode_kept,
-    deletion_key,
+    assemble_sparse_batches,
+    decode_kept_record,
     encode_indexed,
     encode_record,
-    encode_whole,
+    encode_whole_batch,
     hash_of_key,
     hash_of_record,
-    key_offset,
-    record_key,
-    sparse_batches,
+    offset_of_storage_key,
+    record_storage_key,
+    tombstone_storage_key,
 )
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import RaftmqError
 from raftmq.node.io_interfaces import BatchRow, StorageError, Store
-from raftmq.node.replica.tiers.compaction_state import Slice
-from raftmq.node.replica.tiers.stored_segment import parse_record, read_segment
+from raftmq.node.replica.tiers.compaction_state import CompactionSlice
+from raftmq.node.replica.tiers.stored_segment import parse_record, read_segment_summary
 from raftmq.v1 import types_pb2
 
 SLICE_BYTES = 512 * 1024
@@ -89,7 +89,7 @@ class CompactionStep:
     """
 
     generation: Generation
-    segment: SegmentRow
+    segment: SegmentSummary
     first: LogIndex
     """First entry of the log."""
     end: LogIndex = LogIndex(0)
@@ -102,17 +102,17 @@ class CompactionStep:
     log_start: Offset = Offset(0)
 
 
-def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
+def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> CompactionSlice:
     """Compute the next batch of RocksDB writes and deletions for a log compaction step.
 
     `order` describes the step, and `breathe` is called periodically to release the GIL. Raises StorageError.
     """
     try:
         if order.log_start > order.segment.log_start:
-            return _SliceBuilder(store, order, breathe).without_start()
+            return _SliceBuilder(store, order, breathe).remove_below_log_start()
         if order.deletions_before > order.segment.deletions_before:
-            return _SliceBuilder(store, order, breathe).without_deletions()
-        return _SliceBuilder(store, order, breathe).with_entries()
+            return _SliceBuilder(store, order, breathe).remove_expired_tombstones()
+        return _SliceBuilder(store, order, breathe).move_log_entries()
     except CorruptSegment as error:
         raise StorageError(
             f"a replica's compacted log is corrupt (storage generation {order.generation}): {error}"
@@ -124,20 +124,20 @@ class _SliceBuilder:
 
     def __init__(self, store: Store, order: CompactionStep, breathe: Breathe) -> None:
         self._store = store
-        self._order = order
-        self._breathe = breathe
-        self._rows: Rows = []
-        self._records = self._bytes = self._digest = 0
+        self._compaction_step = order
+        self._release_gil = breathe
+        self._row_changes: Rows = []
+        self._record_count_delta = self._bytes = self._digest = 0
         """Net changes to the segment's totals."""
-        self._steps = 0
+        self._work_count = 0
 
     # -- moving entries into the segment (F) -------------------------------------------------------------------------
 
-    def with_entries(self) -> Slice:
+    def move_log_entries(self) -> CompactionSlice:
         """Move the records of the next log entries into the compacted segment. They are first reduced to the latest
         record per key, so that a frequently written key is updated only once per compaction step.
         """
-        order = self._order
+        order = self._compaction_step
         moving = _MovedRecords(order)
         last: LogEntry | None = None
         entries = self._store.read_entries(order.generation, order.first, LogIndex(order.end - 1), SLICE_BYTES)
@@ -149,7 +149,7 @@ class _SliceBuilder:
             if not moving.add(entry):
                 break
             last = entry
-            self._step()
+            self._release_gil_periodically()
         self._put(moving)
         return self._finish_slice(replace(order.segment, before=moving.before), last)
 
@@ -160,97 +160,97 @@ class _SliceBuilder:
         """
         newest = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in newest]
-        olds = self._store.compacted_values(self._order.generation, [KEY + key for key in keys])
-        put = self._rows.append
-        log_start = self._order.segment.log_start
+        olds = self._store.compacted_values(self._compaction_step.generation, [KEY + key for key in keys])
+        put = self._row_changes.append
+        log_start = self._compaction_step.segment.log_start
         size = 0
         digests = 0
         for number, (key, (_, place), old) in enumerate(zip(keys, newest, olds, strict=True)):
             if place.offset < log_start:
                 continue  # the record that it replaced was older, and is already gone
             if old is not None:
-                self._drop(KeyIndexEntry.decode(old))
+                self._drop_record(KeyIndexEntry.decode(old))
             record = place.records[place.position]
             value, digest = encode_record(record, place.offset, place.wall_ms)
             is_deletion = not record.HasField("value")
-            put((record_key(place.offset), value))
+            put((record_storage_key(place.offset), value))
             put((KEY + key, encode_indexed(place.offset, len(value), is_deletion, digest)))
             if is_deletion:
-                put((deletion_key(place.offset), key))
-            self._records += 1
+                put((tombstone_storage_key(place.offset), key))
+            self._record_count_delta += 1
             size += len(value)
             digests += int.from_bytes(digest, "big")
             if number % BREATHE_EVERY == 0:
-                self._breathe()
+                self._release_gil()
         self._bytes += size
         self._digest += digests
         for place in moving.without_key:
-            self._add(place.offset, *encode_record(place.records[place.position], place.offset, place.wall_ms))
+            self._add_unkeyed(place.offset, *encode_record(place.records[place.position], place.offset, place.wall_ms))
         for entry in moving.unreadable:
             offset = Offset(entry.next_offset - 1)
-            value = encode_whole(entry.count, entry.inline, entry.payload, entry.wall_ms)
-            self._add(offset, value, hash_of_record(offset, value), entry.count)
+            value = encode_whole_batch(entry.count, entry.inline, entry.payload, entry.wall_ms)
+            self._add_unkeyed(offset, value, hash_of_record(offset, value), entry.count)
 
-    def _add(self, offset: Offset, value: bytes, digest: bytes, count: int = 1) -> None:
+    def _add_unkeyed(self, offset: Offset, value: bytes, digest: bytes, count: int = 1) -> None:
         """Add a record without a key, or a whole batch, to the compacted segment, unless it is below the log start
         offset.
         """
-        if offset >= self._order.segment.log_start:
-            self._rows.append((record_key(offset), value))
+        if offset >= self._compaction_step.segment.log_start:
+            self._row_changes.append((record_storage_key(offset), value))
             self._count(count, len(value), digest)
-            self._step()
+            self._release_gil_periodically()
 
-    def _drop(self, old: KeyIndexEntry) -> None:
+    def _drop_record(self, old: KeyIndexEntry) -> None:
         """Remove a record from the compacted segment. The caller must update its entry in the key index."""
         self._count(-1, -old.size, old.hash)
-        self._rows.append((record_key(old.offset), None))
+        self._row_changes.append((record_storage_key(old.offset), None))
         if old.is_deletion:
-            self._rows.append((deletion_key(old.offset), None))
+            self._row_changes.append((tombstone_storage_key(old.offset), None))
 
     # -- removing tombstones and trimmed records (T and L) -----------------------------------------------------------
 
-    def without_deletions(self) -> Slice:
+    def remove_expired_tombstones(self) -> CompactionSlice:
         """Remove the next chunk of expired tombstones from the compacted segment."""
-        order = self._order
-        deletions = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
+        order = self._compaction_step
+        deletions = self._read_range(DELETION, order.segment.deletions_before, order.deletions_before)
         keys = [KEY + key for _, key in deletions]
         rows = self._store.compacted_values(order.generation, keys)
         for (offset, _), key, row in zip(deletions, keys, rows, strict=True):
             indexed = None if row is None else KeyIndexEntry.decode(row)
             if indexed is None or indexed.offset != offset:
                 raise CorruptSegment(f"the tombstone at offset {offset} is not the latest record of its key")
-            self._drop(indexed)
-            self._rows.append((key, None))
-            self._step()
+            self._drop_record(indexed)
+            self._row_changes.append((key, None))
+            self._release_gil_periodically()
         reached = order.deletions_before if len(deletions) < CHANGES_MAX else Offset(deletions[-1][0] + 1)
         return self._finish_slice(replace(order.segment, deletions_before=reached))
 
-    def without_start(self) -> Slice:
+    def remove_below_log_start(self) -> CompactionSlice:
         """Remove the next chunk of records below the log start offset from the compacted segment."""
-        order = self._order
-        rows = self._range(RECORD, order.segment.log_start, order.log_start)
+        order = self._compaction_step
+        rows = self._read_range(RECORD, order.segment.log_start, order.log_start)
         for offset, value in rows:
-            kept = decode_kept(value)
+            kept = decode_kept_record(value)
             self._count(-kept.count, -len(value), hash_of_record(offset, value))
-            self._rows.append((record_key(offset), None))
+            self._row_changes.append((record_storage_key(offset), None))
             if not isinstance(kept.content, WholeBatch):
                 record = parse_record(kept.content)
                 if record.HasField("key"):
-                    self._rows.append((KEY + hash_of_key(record.key), None))
+                    self._row_changes.append((KEY + hash_of_key(record.key), None))
                     if not record.HasField("value"):
-                        self._rows.append((deletion_key(offset), None))
-            self._step()
+                        self._row_changes.append((tombstone_storage_key(offset), None))
+            self._release_gil_periodically()
         reached = order.log_start if len(rows) < CHANGES_MAX else Offset(rows[-1][0] + 1)
         return self._finish_slice(replace(order.segment, log_start=reached))
 
-    def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
+    def _read_range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
         """Return the offsets and values of up to ``CHANGES_MAX`` records or tombstones of the compacted segment, from
         offset `begin` to `end`.
         """
         rows: list[tuple[Offset, bytes]] = []
-        row_key = record_key if kind == RECORD else deletion_key
-        for key, value in self._store.scan_compacted(self._order.generation, row_key(begin), row_key(end)):
-            rows.append((key_offset(key), value))
+        row_key = record_storage_key if kind == RECORD else tombstone_storage_key
+        for key, value in self._store.scan_compacted(self._compaction_step.generation, row_key(begin), row_key(end)):
+            rows.append((offset_of_storage_key(key), value))
             if len(rows) == CHANGES_MAX:
                 break
         return rows
@@ -258,22 +258,22 @@ class _SliceBuilder:
     # -- shared helpers ----------------------------------------------------------------------------------------------
 
     def _count(self, records: int, size: int, digest: bytes) -> None:
-        self._records += records
+        self._record_count_delta += records
         self._bytes += size
         number = int.from_bytes(digest, "big")
         self._digest += number if size > 0 else -number
 
-    def _step(self) -> None:
-        self._steps += 1
-        if self._steps % BREATHE_EVERY == 0:
-            self._breathe()
+    def _release_gil_periodically(self) -> None:
+        self._work_count += 1
+        if self._work_count % BREATHE_EVERY == 0:
+            self._release_gil()
 
-    def _finish_slice(self, reached: SegmentRow, last: LogEntry | None = None) -> Slice:
-        segment = reached.with_changes(self._records, self._bytes, self._digest)
-        return Slice(self._order, segment, (*self._rows, (ROW, segment.encode())), last)
+    def _finish_slice(self, reached: SegmentSummary, last: LogEntry | None = None) -> CompactionSlice:
+        segment = reached.with_changes(self._record_count_delta, self._bytes, self._digest)
+        return CompactionSlice(self._compaction_step, segment, (*self._row_changes, (ROW, segment.encode())), last)
 
 
-class _Place(NamedTuple):
+class _RecordPosition(NamedTuple):
     """The position of a record in a batch that is being compacted. The record is not decoded yet, because most records
     are superseded by a later one with the same key."""
 
@@ -289,9 +289,9 @@ class _MovedRecords:
     def __init__(self, order: CompactionStep) -> None:
         self.before = order.segment.before
         """The value of F after the collected records. It may lie within an entry."""
-        self.newest: dict[bytes, _Place] = {}
+        self.newest: dict[bytes, _RecordPosition] = {}
         """The latest record per key."""
-        self.without_key: list[_Place] = []
+        self.without_key: list[_RecordPosition] = []
         self.unreadable: list[LogEntry] = []
         self._filter = BatchFilter(order.aborted)
 
@@ -303,16 +303,16 @@ class _MovedRecords:
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if self._filter.is_visible(header, entry.base_offset):
             try:
-                record_set, raw = open_record_set(header, entry.payload)
+                record_set, raw = decode_record_set(header, entry.payload)
             except RaftmqError:  # keep the batch as its producer sent it
                 self.unreadable.append(entry)
             else:
                 offsets = record_offsets(header, record_set.records, entry.base_offset)
-                return self._take(entry.wall_ms, record_set.records, decode_keys(record_set, raw), offsets)
+                return self._collect_records(entry.wall_ms, record_set.records, decode_keys(record_set, raw), offsets)
         self.before = entry.next_offset
         return True
 
-    def _take(
+    def _collect_records(
         self, wall_ms: int, records: Sequence[types_pb2.Record], keys: Sequence[bytes | None], offsets: Sequence[int]
     ) -> bool:
         first = bisect_left(offsets, self.before)
@@ -325,13 +325,13 @@ class _MovedRecords:
             if None in newest:
                 del newest[None]
                 self.without_key += [
-                    _Place(Offset(offsets[at]), wall_ms, records, at)
+                    _RecordPosition(Offset(offsets[at]), wall_ms, records, at)
                     for at in range(first, following)
                     if keys[at] is None
                 ]
             for key, at in newest.items():
                 assert key is not None
-                self.newest[key] = _Place(Offset(offsets[at]), wall_ms, records, at)
+                self.newest[key] = _RecordPosition(Offset(offsets[at]), wall_ms, records, at)
             first = following
             self.before = Offset(offsets[first - 1] + 1)
         return True
@@ -363,7 +363,7 @@ def read_records(
     if the segment ends before `offset`.
 
     Returns at least one batch if there is any, and further ones up to `max_bytes`. Batches of the segment are given
-    `term`, the term of the log's first entry. See ``sparse_batches`` for `exact_times`.
+    `term`, the term of the log's first entry. See ``assemble_sparse_batches`` for `exact_times`.
 
     Records may move into the segment while the log is being read. They are then read from there. Raises StorageError.
     """
@@ -393,14 +393,14 @@ def read_segment_records(
     returned. Any record that was replaced since then was replaced by one past that end, which the reader has yet to
     reach.
     """
-    segment = read_segment(store, generation)
+    segment = read_segment_summary(store, generation)
     if segment is None or offset >= segment.before:
         return None
     batches: list[BatchRow] = []
     size = 0
     try:
-        rows = store.scan_compacted(generation, record_key(offset), record_key(segment.before))
-        for made in sparse_batches(rows, offset, exact_times=exact_times):
+        rows = store.scan_compacted(generation, record_storage_key(offset), record_storage_key(segment.before))
+        for made in assemble_sparse_batches(rows, offset, exact_times=exact_times):
             size += len(made.header) + len(made.payload)
             if batches and size > max_bytes:
                 break
@@ -417,19 +417,19 @@ def read_segment_records(
     return SegmentRead(batches, batches[-1].next_offset if batches else segment.before)
 
 
-def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
+def first_offset_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
     """Return the offset of the first record in the compacted segment or the log that was appended at `wall_ms` or
     later, or None if there is none on disk. Raises StorageError.
     """
-    first_offset = _in_segment(store, generation, wall_ms)
+    first_offset = _first_segment_offset_since(store, generation, wall_ms)
     return store.offset_at(generation, wall_ms) if first_offset is None else first_offset
 
 
-def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
+def _first_segment_offset_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
     """Return the offset of the first record in the compacted segment that was appended at `wall_ms` or later, or None.
     A binary search works because append times never decrease.
     """
-    segment = read_segment(store, generation)
+    segment = read_segment_summary(store, generation)
     if segment is None:
         return None
     low = segment.log_start
@@ -437,13 +437,13 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
     first_offset = None
     while low < high:
         middle = Offset((low + high) // 2)
-        first = next(store.scan_compacted(generation, record_key(middle), record_key(high)), None)
+        first = next(store.scan_compacted(generation, record_storage_key(middle), record_storage_key(high)), None)
         if first is None:
             high = middle
             continue
-        offset = key_offset(first[0])
+        offset = offset_of_storage_key(first[0])
         try:
-            is_late = decode_kept(first[1]).wall_ms >= wall_ms
+            is_late = decode_kept_record(first[1]).wall_ms >= wall_ms
         except CorruptSegment as error:
             raise StorageError(
                 f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
@@ -456,28 +456,28 @@ def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | 
     return first_offset
 
 
-def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset:
+def oldest_record_offset(store: Store, generation: Generation, begin: Offset) -> Offset:
     """Return the offset of the compacted segment's first record at or after `begin`, or `begin` if there is none.
     Raises StorageError.
     """
-    first = next(store.scan_compacted(generation, record_key(begin), KEY), None)
+    first = next(store.scan_compacted(generation, record_storage_key(begin), KEY), None)
     try:
-        return begin if first is None else key_offset(first[0])
+        return begin if first is None else offset_of_storage_key(first[0])
     except CorruptSegment as error:
         raise StorageError(
             f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
         ) from error
 
 
-def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
+def log_start_after_retention(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
     """Return the new log start offset after applying retention to the compacted segment, or 0 if no record is to be
     removed. The oldest records are removed if they were appended at `until_ms` or earlier, or as long as the total
     removed stays within `spare` bytes. The search starts at `begin`, which no record precedes. Raises StorageError.
     """
     start = Offset(0)
-    for count, (key, value) in enumerate(store.scan_compacted(generation, record_key(begin), KEY)):
+    for count, (key, value) in enumerate(store.scan_compacted(generation, record_storage_key(begin), KEY)):
         try:
-            is_old = decode_kept(value).wall_ms <= until_ms
+            is_old = decode_kept_record(value).wall_ms <= until_ms
         except CorruptSegment as error:
             raise StorageError(
                 f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
@@ -485,7 +485,7 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
         if not (is_old or spare >= len(value)) or count == EXPIRED_MAX:
             break
         spare -= len(value)
-        start = Offset(key_offset(key) + 1)
+        start = Offset(offset_of_storage_key(key) + 1)
     return start
 
 

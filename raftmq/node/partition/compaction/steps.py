@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.common.ids import LogIndex
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.records.compacted_segment import SegmentRow
+from raftmq.core.records.compacted_segment import SegmentSummary
 from raftmq.node.partition.compaction.segment import SLICE_BYTES, CompactionStep
 from raftmq.node.replica.replica import Replica
 
@@ -15,7 +15,7 @@ def begin_step(replica: Replica) -> CompactionStep | None:
     if (
         not isinstance(machine, PartitionMachine)
         or not replica.status.is_running
-        or not replica.compaction_state.is_ready
+        or not replica.compaction_state.may_begin_step
     ):
         return None
     step = _plan_step(replica, machine)
@@ -35,7 +35,7 @@ def _plan_step(replica: Replica, machine: PartitionMachine) -> CompactionStep | 
     target = machine.compaction_target
     segment = replica.compaction_state.segment
     if segment is None:
-        segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
+        segment = SegmentSummary(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
     if segment.log_start < machine.log_start_offset:
         return CompactionStep(replica.generation, segment, first, log_start=machine.log_start_offset)
     if target is None:
@@ -49,7 +49,7 @@ def _plan_step(replica: Replica, machine: PartitionMachine) -> CompactionStep | 
     return None
 
 
-def _plan_move(replica: Replica, machine: PartitionMachine, segment: SegmentRow, end: LogIndex) -> CompactionStep:
+def _plan_move(replica: Replica, machine: PartitionMachine, segment: SegmentSummary, end: LogIndex) -> CompactionStep:
     """Plan a compaction step that moves the log entries before `end` into the compacted segment. The step is
     limited to about ``SLICE_BYTES``, because it lists its aborted transactions and a long log may have many."""
     assert machine.compaction_target is not None

@@ -44,8 +44,8 @@ class BatchAccumulator:
         self.look_at: Tick | None = None
         """When to check whether more requests have come, while the entry lingers."""
         self._linger_ends = Tick(0)
-        self._count_at_look = 0
-        self._expected = COUNT_MAX
+        self._requests_at_last_check = 0
+        self._expected_requests = COUNT_MAX
         """The entry stops lingering at this number of requests."""
 
     def __len__(self) -> int:
@@ -86,7 +86,7 @@ class BatchAccumulator:
         """Whether the append of the collected requests is being delayed until ``look_at``, so that more can join the
         batch.
         """
-        return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected
+        return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected_requests
 
     def should_linger(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:
         """Return whether an entry that could be appended now should wait for more requests. If so, call again at
@@ -99,15 +99,15 @@ class BatchAccumulator:
         count = len(self._appends)
         if self.look_at is None:
             self._linger_ends = Tick(now + min(2 * commit_ticks, LINGER_MAX))
-            self._expected = shared_by if shared_by >= LINGER_FROM else COUNT_MAX
-        if self.is_urgent or count >= self._expected or max(count, shared_by) < LINGER_FROM:
+            self._expected_requests = shared_by if shared_by >= LINGER_FROM else COUNT_MAX
+        if self.is_urgent or count >= self._expected_requests or max(count, shared_by) < LINGER_FROM:
             return False
         if self.look_at is not None:
             if now < self.look_at:
                 return True
-            if count == self._count_at_look or now >= self._linger_ends:
+            if count == self._requests_at_last_check or now >= self._linger_ends:
                 return False
-        self._count_at_look = count
+        self._requests_at_last_check = count
         self.look_at = Tick(min(now + max(commit_ticks // 2, LINGER_STEP_MIN), self._linger_ends))
         return now < self._linger_ends
 

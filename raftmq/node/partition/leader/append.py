@@ -42,7 +42,7 @@ class Acks(IntEnum):
     NONE = 4
 
 
-class Place(NamedTuple):
+class RecordPlacement(NamedTuple):
     """The result for one record with a deduplication id: its offset and append time, or those of the original if it is
     a duplicate.
     """
@@ -66,7 +66,7 @@ class Ack:
     queue_ms: int
     sync_ms: int
     replication_ms: int
-    places: Sequence[Place] = ()
+    places: Sequence[RecordPlacement] = ()
     """For a batch with record ids, one place per record sent. `count` includes only the appended records."""
 
 
@@ -86,7 +86,7 @@ class PendingAck:
     wall_ms: int = 0
     queue_ms: int = 0
     """How long the records waited for the append."""
-    places: Sequence[Place] = ()
+    places: Sequence[RecordPlacement] = ()
     ended: bool = False
 
     def end(self, answer: Ack | RaftmqError) -> None:
@@ -119,15 +119,15 @@ class PendingAcks:
     """The pending acknowledgements of one partition, kept by its leader."""
 
     def __init__(self) -> None:
-        self._order = count()
+        self._sequence_numbers = count()
         self.for_leader: Waiting = []
         self.for_quorum: Waiting = []
         self.for_all: Waiting = []
-        self._heaps = {Acks.LEADER: self.for_leader, Acks.QUORUM: self.for_quorum, Acks.ALL: self.for_all}
+        self._heaps_by_acks = {Acks.LEADER: self.for_leader, Acks.QUORUM: self.for_quorum, Acks.ALL: self.for_all}
         self.size = 0
         """The number of requests in the heaps. It includes expired ones until their entry is reached."""
         self._deadlines: list[tuple[Tick, int, PendingAck]] = []
-        self._persisted: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
+        self._persist_times: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
         """Pairs of an index and the time when the leader persisted it, newest last. Receipts take their timings from
         it."""
 
@@ -135,8 +135,8 @@ class PendingAcks:
         return self.size
 
     def add(self, pending: PendingAck) -> None:
-        number = next(self._order)
-        heappush(self._heaps[pending.acks], (pending.index, number, pending))
+        number = next(self._sequence_numbers)
+        heappush(self._heaps_by_acks[pending.acks], (pending.index, number, pending))
         self.size += 1
         if len(self._deadlines) > 64 and len(self._deadlines) > 4 * self.size:
             # Most were acknowledged long before their deadline, so drop those from the heap.
@@ -154,7 +154,7 @@ class PendingAcks:
         """Remove and return the produce requests that wait for the level `acks` and whose entries are at or below
         `index`, in log order. The caller acknowledges them.
         """
-        heap = self._heaps[acks]
+        heap = self._heaps_by_acks[acks]
         taken: list[PendingAck] = []
         while heap and heap[0][0] <= index:
             pending = heappop(heap)[2]
@@ -165,13 +165,13 @@ class PendingAcks:
 
     def on_persisted(self, index: LogIndex, now: Tick) -> None:
         """Record that the leader has persisted all entries up to `index`."""
-        if not self._persisted or self._persisted[-1][0] < index:
-            self._persisted.append((index, now))
+        if not self._persist_times or self._persist_times[-1][0] < index:
+            self._persist_times.append((index, now))
 
     def persisted_at(self, index: LogIndex, now: Tick) -> Tick:
         """Return when the leader persisted `index`, or `now` if that is not known."""
-        position = bisect_left(self._persisted, (index,))
-        return self._persisted[position][1] if position < len(self._persisted) else now
+        position = bisect_left(self._persist_times, (index,))
+        return self._persist_times[position][1] if position < len(self._persist_times) else now
 
     def expire(self, now: Tick, applied: LogIndex) -> None:
         """Fail every request whose deadline has passed."""
@@ -183,7 +183,7 @@ class PendingAcks:
     def lose_leadership(self, hint: str, applied: LogIndex) -> None:
         """Fail all requests. Entries up to `applied` are committed; the next leader may or may not keep the later
         ones."""
-        for heap in self._heaps.values():
+        for heap in self._heaps_by_acks.values():
             for _, _, pending in heap:
                 error: RaftmqError = LeadershipLost(
                     f"leadership was lost before the batch was acknowledged ({hint})",

@@ -47,16 +47,16 @@ def measure_depth(extents: Extents, low: Offset, end: Offset, in_flight: int, wa
     that were appended but are not yet in the log's size summaries, `extents`.
     """
     if not extents.hidden:
-        return _of_offsets(extents, low, end, in_flight, wall_ms)
+        return _measure_raw_depth(extents, low, end, in_flight, wall_ms)
     low = Offset(extents.hidden.skip(low))
     if low >= end:
         return Depth(0, 0, 0)
     hidden, hidden_bytes = extents.hidden.between(low, end)
-    whole = _of_offsets(extents, low, end, in_flight, wall_ms)
+    whole = _measure_raw_depth(extents, low, end, in_flight, wall_ms)
     return Depth(whole.records - hidden, max(0, whole.bytes - hidden_bytes), whole.age_ms)
 
 
-def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
+def _measure_raw_depth(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
     """Return the record count, size and age of the log from offset `low` to `end`, counting transaction markers and
     aborted records too."""
     size = extents.record_bytes
@@ -70,7 +70,7 @@ def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall
     return Depth(end - low, size + in_flight, 0)
 
 
-def start_that_fits(
+def start_offset_within_limit(
     limit: DepthLimit, extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int
 ) -> Offset:
     """Return the offset before which records must be dropped for the backlog to fit within `limit`, with some headroom.

@@ -21,7 +21,7 @@ from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.append import AppendRequest
 from raftmq.node.partition.leader.depth_limits import DepthContext, depth_calculators
-from raftmq.node.partition.leader.queue_full import CONSUMER_GROUP, QUEUE_GROUP, NamedGroup, build_queue_full
+from raftmq.node.partition.leader.queue_full import CONSUMER_GROUP, QUEUE_GROUP, NamedGroup, build_queue_full_error
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.settings import Overflow
 
@@ -35,7 +35,7 @@ PartitionOf = Callable[[GroupId], tuple[str, PartitionId] | None]
 
 
 @frozen
-class Full:
+class OverflowEvent:
     """An overflow event: a produce request arrived while the partition was full."""
 
     at: Tick
@@ -67,11 +67,11 @@ class Backpressure:
         name_of_queue: Callable[[QueueId], str],
     ) -> None:
         self.overflows = maintenance.overflows
-        self.overflows.listen(self._note_full)
-        self.full: dict[tuple[GroupId, str], Full] = {}
+        self.overflows.listen(self._note_overflow)
+        self.full: dict[tuple[GroupId, str], OverflowEvent] = {}
         """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
-        self._blocked: dict[GroupId, BlockedProducers] = {}
-        self._positions = maintenance.consumed_positions
+        self._blocked_producers: dict[GroupId, BlockedProducers] = {}
+        self._consumed_positions = maintenance.consumed_positions
         self._clock = clock
         self._partition_of = partition_of
         self._name_of_queue = name_of_queue
@@ -83,12 +83,12 @@ class Backpressure:
         limits = request.limits
         if not (limits.depth or limits.queue_groups):
             return None
-        positions = self._positions
+        positions = self._consumed_positions
         queues = positions.queues(group_id) if limits.queue_groups else None
         limited = apply_shared_limits(limits.queue_groups, partial(_is_idle_behind, queues)) if queues else ()
         groups = depth_calculators(queues, limited, request.settled) if queues else ()
         low = positions.lowest_unconsumed(group_id)
-        kept_from = positions.kept_from(group_id, now)
+        kept_from = positions.first_offset_to_keep(group_id, now)
         settled = sum(len(op.offsets) for op in request.settled)
         is_known = positions.is_known(group_id, now)
         behind = partial(self.slowest_reader, group_id)
@@ -96,7 +96,7 @@ class Backpressure:
 
     def slowest_reader(self, group_id: GroupId) -> NamedGroup | None:
         """Return the consumer group or work queue (queue group) that is furthest behind in a partition, if known."""
-        slowest = self._positions.furthest_behind(group_id)
+        slowest = self._consumed_positions.furthest_behind(group_id)
         if isinstance(slowest, str) or slowest is None:
             return NamedGroup(CONSUMER_GROUP, slowest) if slowest else None
         return NamedGroup(QUEUE_GROUP, self._name_of_queue(slowest) or str(slowest))
@@ -104,14 +104,14 @@ class Backpressure:
     @asynccontextmanager
     async def wait_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
         """Wait behind the producers that are blocked on a partition. Raises QueueFull if any is left at `until`."""
-        line = self._blocked.setdefault(group, BlockedProducers())
+        line = self._blocked_producers.setdefault(group, BlockedProducers())
         line.count += 1
         try:
             try:
                 async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
                     await line.lock.acquire()
             except TimeoutError:
-                raise build_queue_full({**line.rejection, "waiting": "true"}) from None
+                raise build_queue_full_error({**line.rejection, "waiting": "true"}) from None
             try:
                 yield line
             finally:
@@ -119,7 +119,7 @@ class Backpressure:
         finally:
             line.count -= 1
             if not line.count:
-                del self._blocked[group]
+                del self._blocked_producers[group]
 
     def forget_deleted(self, image: MetadataImage) -> None:
         """Drop the overflows of partitions and queue groups that no longer exist."""
@@ -136,10 +136,10 @@ class Backpressure:
             del self._logged_at[group, queue]
             self.full.pop((group, queue), None)
 
-    def _note_full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
+    def _note_overflow(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
         now = self._clock.tick()
         key = (group, queue)
-        self.full[key] = Full(now, overflow, what)
+        self.full[key] = OverflowEvent(now, overflow, what)
         if key not in self._logged_at or now - self._logged_at[key] >= LOG_EVERY_MS:
             self._logged_at[key] = now
             topic, partition = self._partition_of(group) or (None, None)

@@ -26,7 +26,7 @@ from zlib import crc32
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, QueueId, Term, Tick
-from raftmq.core.consumer_groups.retention_offsets import NOBODY, Consumers
+from raftmq.core.consumer_groups.retention_offsets import NOBODY, ConsumerProgress
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.command_handlers import SWEPT_TO_PARK_MAX
 from raftmq.core.partition.queues.commands import Settle
@@ -37,9 +37,9 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
 from raftmq.core.records.log_entry import ROW_BYTES
 from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
-from raftmq.node.partition.leader.backlog_size import SPARE, Depth, measure_depth, start_that_fits
-from raftmq.node.partition.leader.payload_size_tracker import AppendedValues, value_bytes_of
-from raftmq.node.partition.leader.queue_full import NamedGroup, build_queue_full, describe_behind
+from raftmq.node.partition.leader.backlog_size import SPARE, Depth, measure_depth, start_offset_within_limit
+from raftmq.node.partition.leader.payload_size_tracker import AppendedValueSizes, value_bytes_of
+from raftmq.node.partition.leader.queue_full import NamedGroup, build_queue_full_error, slowest_group_metadata
 from raftmq.node.replica.interfaces import ReplicaState
 from raftmq.node.replica.log import Extents
 from raftmq.settings import DepthLimit, Overflow
@@ -101,7 +101,7 @@ class DepthContext:
     """The position of the slowest group (``ConsumedPositions.lowest_unconsumed``)."""
     overflows: Overflows
     kept_from: Offset | None = None
-    """Records from here on may not be dropped (``ConsumedPositions.kept_from``)."""
+    """Records from here on may not be dropped (``ConsumedPositions.first_offset_to_keep``)."""
     is_known: bool = True
     """Whether `low` covers all groups. If not, nothing is dropped, because a retry may find that the batch fits."""
     groups: Sequence[QueueGroupDepth] = ()
@@ -121,17 +121,17 @@ class DepthLimiter:
         self._in_flight_bytes = 0
         self.start = Offset(0)
         """The latest log start set by a trim of this term, which may not be applied yet."""
-        self._turn = 0
-        self._values = AppendedValues()
-        self._admitted: tuple[Offset, int] | None = None
+        self._sampling_counter = 0
+        self._appended_value_sizes = AppendedValueSizes()
+        self._batch_being_admitted: tuple[Offset, int] | None = None
         """The offset and the value size of the batch that is being admitted, if a group counts values."""
 
     def note_appended(self, index: LogIndex, batch: CheckedBatch) -> None:
         """Record that `batch` was admitted and appended."""
         self._in_flight.append((index, _stored_size(batch)))
         self._in_flight_bytes += _stored_size(batch)
-        if self._admitted is not None:
-            self._values.add(self._admitted[0], batch.count, self._admitted[1])
+        if self._batch_being_admitted is not None:
+            self._appended_value_sizes.add(self._batch_being_admitted[0], batch.count, self._batch_being_admitted[1])
 
     def admit(
         self,
@@ -155,19 +155,19 @@ class DepthLimiter:
         size = _stored_size(batch)
         frontiers = [group.state.frontier for group in room.groups if group.values_only]
         values = value_bytes_of(batch) if frontiers else 0
-        self._values.forget(min(frontiers, default=end))
-        self._admitted = (end, values) if frontiers else None
+        self._appended_value_sizes.forget(min(frontiers, default=end))
+        self._batch_being_admitted = (end, values) if frontiers else None
         # Let work in progress finish. Otherwise a group that is over its limit (after a redrive or a seek) could stay
         # there forever, if its workers acknowledge messages only together with a result.
         for group in room.groups if batch.count > room.settled else ():
             before = group.depth(extents, end, self._in_flight_bytes, wall_ms)
             after_batch = before.with_batch(batch.count, size)
             if group.values_only:
-                noted_from, noted = self._values.since(group.state.frontier, end)
+                noted_from, noted = self._appended_value_sizes.since(group.state.frontier, end)
                 after_batch = replace(after_batch, bytes=group.value_bytes(extents, noted_from) + noted + values)
             if before.records and (excess := after_batch.exceeded_limit(group.limit)):
                 room.overflows.refuse(self._group, group.limit.overflow, batch.count, group.name)
-                raise build_queue_full(_limit_metadata(group.limit, excess) | {"queue_group": group.name})
+                raise build_queue_full_error(_limit_metadata(group.limit, excess) | {"queue_group": group.name})
         alone = Depth(batch.count, size, 0).exceeded_limit(limit)
         if alone is not None:
             raise MessageTooLarge(
@@ -176,7 +176,7 @@ class DepthLimiter:
             )
         depth = measure_depth(extents, low, end, self._in_flight_bytes, wall_ms).with_batch(batch.count, size)
         if limit.overflow is Overflow.DROP_LOWEST_PRIORITY:
-            self._by_priority(batch, room, depth)
+            self._admit_by_priority(batch, room, depth)
         elif (full := depth.exceeded_limit(limit)) is None:
             return None
         elif not room.is_known:
@@ -184,24 +184,26 @@ class DepthLimiter:
         elif limit.overflow is Overflow.DROP_OLDEST:
             after = Offset(end + batch.count)
             in_flight = self._in_flight_bytes + size
-            start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
+            start = min(end, start_offset_within_limit(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
                 raise self._queue_full_error(batch, room, full)  # the oldest records may not be dropped
             room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
             self.start = start
             return start
         elif limit.overflow is Overflow.SAMPLE and depth.exceeded_limit(limit, SAMPLED_UP_TO) is None:
-            self._sample(batch, room, full)
+            self._admit_by_sampling(batch, room, full)
         else:
             raise self._queue_full_error(batch, room, full)
         return None
 
-    def _sample(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> None:
-        self._turn += 1
-        if self._turn % room.limit.sample_one_in:
-            raise self._drop_overflow(batch, room, full, f"only one in {room.limit.sample_one_in} batches is accepted")
+    def _admit_by_sampling(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> None:
+        self._sampling_counter += 1
+        if self._sampling_counter % room.limit.sample_one_in:
+            raise self._overflow_dropped_error(
+                batch, room, full, f"only one in {room.limit.sample_one_in} batches is accepted"
+            )
 
-    def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
+    def _admit_by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
         # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
         is_first = depth.records == batch.count
         share = _SHARE_WHOLE if is_first else min(_SHARE_WHOLE, batch.priority + _SHARE_BASE)
@@ -210,13 +212,15 @@ class DepthLimiter:
             return
         if batch.priority >= BASIC_PRIORITY_MAX or not room.is_known:
             raise self._queue_full_error(batch, room, full)
-        raise self._drop_overflow(batch, room, full, f"its priority {batch.priority} is too low to be accepted")
+        raise self._overflow_dropped_error(
+            batch, room, full, f"its priority {batch.priority} is too low to be accepted"
+        )
 
     def _queue_full_error(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
         room.overflows.refuse(self._group, room.limit.overflow, batch.count)
-        return build_queue_full(_limit_metadata(room.limit, full) | describe_behind(room.behind()))
+        return build_queue_full_error(_limit_metadata(room.limit, full) | slowest_group_metadata(room.behind()))
 
-    def _drop_overflow(
+    def _overflow_dropped_error(
         self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int], why: str
     ) -> OverflowDropped:
         room.overflows.drop(self._group, room.limit.overflow, batch.count)
@@ -324,7 +328,7 @@ class QueueGroupDepth:
             most = min(most, records * self.limit.max_bytes // size)
         return most if most < records else None
 
-    def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
+    def drop_boundary_offset(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
         """Return the offset below which all records that are not in flight should be dropped to meet the backlog limit,
         or None if none should be.
         """
@@ -333,16 +337,16 @@ class QueueGroupDepth:
         if depth.exceeded_limit(limit) is None:
             return None
         by_age = replace(limit, max_records=0, max_bytes=0)
-        too_old = start_that_fits(by_age, extents, Offset(0), end, 0, wall_ms)
+        too_old = start_offset_within_limit(by_age, extents, Offset(0), end, 0, wall_ms)
         excess = depth.records - _count_within_limit(limit, depth)
         if self.state.ready + len(self.state.waiting) <= self.max_drops_per_entry:
-            below = min(end, max(self._nth_idle_offset(excess), too_old))
+            below = min(end, max(self._nth_unleased_offset(excess), too_old))
         else:
             below = min(
-                self._nth_idle_offset(self.max_drops_per_entry),
-                max(self._nth_idle_offset(min(excess, self.max_drops_per_entry)), too_old),
+                self._nth_unleased_offset(self.max_drops_per_entry),
+                max(self._nth_unleased_offset(min(excess, self.max_drops_per_entry)), too_old),
             )
-        return Offset(below) if below > self._nth_idle_offset(0) else None
+        return Offset(below) if below > self._nth_unleased_offset(0) else None
 
     def offsets_to_drop(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
         """Return the offsets of the records that a full work queue (queue group) should drop under the lowest-priority
@@ -363,7 +367,7 @@ class QueueGroupDepth:
                 break
         return sorted(islice(chain.from_iterable(map(by_priority.__getitem__, sorted(by_priority))), count))
 
-    def _nth_idle_offset(self, number: int) -> int:
+    def _nth_unleased_offset(self, number: int) -> int:
         """Return the offset of the n-th oldest record in the backlog that is not leased to a worker, counting `number`
         from 0.
         """
@@ -461,40 +465,40 @@ class ConsumedPositions:
 
         `removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records.
         """
-        self._find = find
+        self._find_replica = find
         self._removes_acked = removes_acked
-        self._consumers: Mapping[GroupId, Consumers] = {}
-        self._as_of: Tick | None = None
+        self._consumers: Mapping[GroupId, ConsumerProgress] = {}
+        self._polled_at: Tick | None = None
         """When the positions were polled. It is None if none were ever received, because nothing sends them and there
         are no consumer groups."""
-        self._starts: Starts = {}
-        self._agreed: Starts = {}
+        self._announced_start_offsets: Starts = {}
+        self._confirmed_start_offsets: Starts = {}
 
-    def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
+    def announce_start_offsets(self, groups: Iterable[GroupId], now: Tick) -> Starts:
         """Set the offset at which new consumer groups start to just after the acknowledged records that are about to be
         deleted, and return it for each partition in `groups`. This is the first step of deleting those records safely.
         """
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
-            replica = self._find(group)
-            done_below = self.done_below(group, now)
+            replica = self._find_replica(group)
+            done_below = self.acknowledged_below(group, now)
             # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
             if replica is not None and replica.is_leader and done_below is not None:
                 start = replica.node.term, done_below
-                starts[group] = max(self._starts.get(group, start), start)
-        self._starts = starts
+                starts[group] = max(self._announced_start_offsets.get(group, start), start)
+        self._announced_start_offsets = starts
         return starts
 
-    def update(self, consumers: Mapping[GroupId, Consumers], as_of: Tick, starts: Starts) -> None:
+    def update(self, consumers: Mapping[GroupId, ConsumerProgress], as_of: Tick, starts: Starts) -> None:
         """Store the committed offsets of each partition's consumer groups, as polled from the coordinators at time
         `as_of`.
 
         The positions of a partition that is not listed are unknown. `starts` are the start offsets for new groups that
-        ``announce`` had set at the time of the poll.
+        ``announce_start_offsets`` had set at the time of the poll.
         """
         self._consumers = consumers
-        self._as_of = as_of
-        self._agreed = starts
+        self._polled_at = as_of
+        self._confirmed_start_offsets = starts
 
     def is_known(self, group: GroupId, now: Tick) -> bool:
         """Whether the positions of the partition's consumer groups have been received and are still recent, so that
@@ -533,7 +537,7 @@ class ConsumedPositions:
             return of_queues[0][1]
         return None if consumers is None or lowest is None else consumers.lowest_group
 
-    def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
+    def first_offset_to_keep(self, group: GroupId, now: Tick) -> Offset | None:
         """Return the offset from which a partition's records must be kept despite retention, because they are not
         acknowledged yet. Return None if no work queue (queue group) is configured to retain such records.
 
@@ -541,20 +545,20 @@ class ConsumedPositions:
         records are retained for all groups and their positions are unknown.
         """
         queues = self.queues(group)
-        needed = None if queues is None else queues.needed_from()
+        needed = None if queues is None else queues.first_needed_offset()
         return None if queues is None or needed is None else self._limit_to_consumers(group, queues, needed, now)
 
-    def done_below(self, group: GroupId, now: Tick) -> Offset | None:
+    def acknowledged_below(self, group: GroupId, now: Tick) -> Offset | None:
         """Return the offset below which a partition's records are acknowledged and no longer needed, so that they may
         be deleted before retention expires.
 
         Return None if no queue group is configured to delete acknowledged records, or if the topic does not allow it.
-        The result never exceeds ``kept_from``.
+        The result never exceeds ``first_offset_to_keep``.
         """
         queues = self.queues(group)
-        if queues is None or queues.needed_from() is None or not self._removes_acked(group):
+        if queues is None or queues.first_needed_offset() is None or not self._removes_acked(group):
             return None
-        return self._limit_to_consumers(group, queues, queues.done_below(), now)
+        return self._limit_to_consumers(group, queues, queues.finished_below_offset(), now)
 
     def _limit_to_consumers(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
         """Return the first offset to keep: `needed` or, if records are also retained for consumer groups, the position
@@ -575,27 +579,27 @@ class ConsumedPositions:
         of the last poll of the coordinators.
         """
         queues = self.queues(group)
-        if self._as_of is None or queues is None or not queues.retains_for_all_groups():
+        if self._polled_at is None or queues is None or not queues.retains_for_all_groups():
             return done_below
-        return min(done_below, _new_group_start(self._agreed, group, term))
+        return min(done_below, _new_group_start(self._confirmed_start_offsets, group, term))
 
     def start(self, group: GroupId, term: Term) -> Offset:
         """Return the offset at which new consumer groups start in a partition, as set by the leader of `term`, or 0 if
         it has set none.
         """
-        return _new_group_start(self._starts, group, term)
+        return _new_group_start(self._announced_start_offsets, group, term)
 
-    def _consumers_of(self, group: GroupId) -> Consumers | None:
-        return NOBODY if self._as_of is None else self._consumers.get(group)
+    def _consumers_of(self, group: GroupId) -> ConsumerProgress | None:
+        return NOBODY if self._polled_at is None else self._consumers.get(group)
 
     def _is_stale(self, now: Tick) -> bool:
-        return self._as_of is not None and now - self._as_of > FRESH_MS
+        return self._polled_at is not None and now - self._polled_at > FRESH_MS
 
     def queues(self, group: GroupId) -> Queues | None:
         """Return the work queues (queue groups) of a partition, or None if it is not on this node or `group` is an
         internal Raft group.
         """
-        replica = self._find(group)
+        replica = self._find_replica(group)
         machine = None if replica is None else replica.machine
         return machine.queues if isinstance(machine, PartitionMachine) else None
 

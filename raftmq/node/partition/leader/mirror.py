@@ -38,9 +38,9 @@ class MirrorLeader:
 
     def __init__(self, replica: LeadingReplica) -> None:
         self._replica = replica
-        self._proposed: MirrorState | None = None
+        self._proposed_state: MirrorState | None = None
         """The state after this term's proposals, or None if there were none."""
-        self._report: tuple[Offset, Tick] | None = None
+        self._last_progress_report: tuple[Offset, Tick] | None = None
         """The source's end offset and the time of its last report. Of a report, only a changed comparison is
         replicated, so that an idle mirror does not grow the log."""
         self.failed_groups = 0
@@ -65,13 +65,13 @@ class MirrorLeader:
     @property
     def inherited_comparison(self) -> mirrors_pb2.Comparison | None:
         """The comparison that an earlier leader stored, until the mirror reports to this one."""
-        if self._report is None and self.stored_comparison:
+        if self._last_progress_report is None and self.stored_comparison:
             return mirrors_pb2.Comparison.FromString(self.stored_comparison)
         return None
 
     @property
     def _state(self) -> MirrorState:
-        return self._proposed or self.applied_state
+        return self._proposed_state or self.applied_state
 
     def admit(self) -> None:
         """Raise an error if the partition must reject the mirror, because a promotion has begun or it has records of
@@ -82,7 +82,7 @@ class MirrorLeader:
                 "the partition no longer accepts mirrored records, because the topic is being promoted to a writable "
                 "topic"
             )
-        if not self._state.accepts(self._replica.end_offset):
+        if not self._state.may_append_at(self._replica.end_offset):
             raise PreconditionFailed(
                 f"the partition cannot be mirrored: its records from offset {self._state.end_offset} on were not "
                 "written by a mirror"
@@ -90,15 +90,15 @@ class MirrorLeader:
 
     def note_batch_proposed(self) -> None:
         """Record that the last entry of the log is a mirrored batch."""
-        self._proposed = replace(self._state, end_offset=self._replica.end_offset)
+        self._proposed_state = replace(self._state, end_offset=self._replica.end_offset)
 
-    def fence_proposed(self, epoch: int) -> None:
-        self._proposed = self._state.as_fenced(epoch)
+    def note_fence_proposed(self, epoch: int) -> None:
+        self._proposed_state = self._state.as_fenced(epoch)
 
     def note_demotion_proposed(self, epoch: int) -> None:
         """Record that the last entry of the log is a demotion. Earlier reports are about another source."""
-        self._proposed = self._state.as_demoted(epoch, self._replica.end_offset)
-        self._report = None
+        self._proposed_state = self._state.as_demoted(epoch, self._replica.end_offset)
+        self._last_progress_report = None
         self.failed_groups = 0
         self.comparison = None
 
@@ -116,14 +116,14 @@ class MirrorLeader:
         """
         return (
             self.applied_state.is_demoted
-            and self._state.accepts(self._replica.end_offset)
+            and self._state.may_append_at(self._replica.end_offset)
             and not self._machine.producers.has_open_transaction
         )
 
-    def report(
+    def note_progress_report(
         self, source_end_offset: Offset, now: Tick, failed_groups: int, comparison: mirrors_pb2.Comparison | None
     ) -> None:
-        self._report = source_end_offset, now
+        self._last_progress_report = source_end_offset, now
         self.failed_groups = failed_groups
         self.comparison = comparison
 
@@ -134,7 +134,7 @@ class MirrorLeader:
         state = self.applied_state
         source_end = state.source_end_offset
         age_ms = max(0, wall_ms - state.wall_ms) if state.wall_ms else None
-        if self._report is not None:
-            source_end = max(source_end, self._report[0])
-            age_ms = now - self._report[1]
+        if self._last_progress_report is not None:
+            source_end = max(source_end, self._last_progress_report[0])
+            age_ms = now - self._last_progress_report[1]
         return MirrorLag(state.end_offset, max(source_end, state.end_offset), age_ms)

@@ -19,11 +19,11 @@ from typing import NamedTuple, cast
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, Tick, WallMs
 from raftmq.core.partition import commands
-from raftmq.core.partition.message_deduplication import Overlay, Window
-from raftmq.core.partition.named_batch import NamedBatch
-from raftmq.core.partition.producer_state import Duplicate, LogPosition, needs_marker, state_after_join
-from raftmq.core.partition.queues.command_codec import add_settles
-from raftmq.core.partition.queues.commands import Reserve, Settle
+from raftmq.core.partition.message_deduplication import DeduplicationOverlay, Window
+from raftmq.core.partition.named_batch import DeduplicationEntry
+from raftmq.core.partition.producer_state import Duplicate, LogPosition, needs_marker, state_after_transaction_join
+from raftmq.core.partition.queues.command_codec import append_settlements
+from raftmq.core.partition.queues.commands import AckInTransaction, Settle
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft import errors as raft
 from raftmq.core.raft.types import EntryKind, earlier_deadline
@@ -63,12 +63,12 @@ from raftmq.node.partition.leader.append import (
     PendingAck,
     PendingAcks,
     PendingAppend,
-    Place,
+    RecordPlacement,
 )
 from raftmq.node.partition.leader.depth_limits import DepthContext, DepthLimiter
 from raftmq.node.partition.leader.mirror import MirrorLeader
 from raftmq.node.partition.leader.transactions import Enlistment, Enlistments, TransactionEnd
-from raftmq.node.replica.in_sync import InSyncSet, nodes_of
+from raftmq.node.replica.in_sync import InSyncSet, sorted_node_ids
 from raftmq.node.replica.interfaces import LeadingReplica
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS
@@ -86,7 +86,7 @@ class AlreadyProcessed(Exception):
         self.keys = keys
 
 
-class _InFlight(NamedTuple):
+class _InFlightSettlement(NamedTuple):
     at: LogIndex
     effects: frozenset[Effect]
 
@@ -103,10 +103,10 @@ class SettledBatches:
     def __init__(self, replica: LeadingReplica, machine: PartitionMachine) -> None:
         self._replica = replica
         self._machine = machine
-        self._in_flight: deque[_InFlight] = deque()
+        self._in_flight: deque[_InFlightSettlement] = deque()
         """Entries that were proposed and may not be applied yet."""
 
-    def draft(self, batch: CheckedBatch, stamp: Stamp, settled: Sequence[Settle]) -> Proposal:
+    def build_proposal(self, batch: CheckedBatch, stamp: Stamp, settled: Sequence[Settle]) -> Proposal:
         """Return the Raft proposal that appends `batch` and atomically acknowledges the queue messages in `settled`.
         The caller must propose it before any other entry.
 
@@ -120,7 +120,7 @@ class SettledBatches:
         assert not batch.transaction, "in a transaction, messages are acknowledged by themselves"
         while self._in_flight and self._in_flight[0].at <= self._machine.applied_index:
             self._in_flight.popleft()
-        effects = _effects(settled)
+        effects = _settlement_conflict_keys(settled)
         if self._replica.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
             raise Unavailable(
                 "earlier queue operations on this partition are still in flight: try again", retry_after_ms=1
@@ -133,39 +133,39 @@ class SettledBatches:
         )
         if processed_keys:
             raise AlreadyProcessed(processed_keys)
-        header = add_settles(batch.header_bytes, settled)
+        header = append_settlements(batch.header_bytes, settled)
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
     def note_proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
         """Record that log entry `index` acknowledges the queue messages in `settled`, so that conflicting batches are
         rejected while it is in flight.
         """
-        self._in_flight.append(_InFlight(index, _effects(settled)))
+        self._in_flight.append(_InFlightSettlement(index, _settlement_conflict_keys(settled)))
 
     def _is_processed(self, group: QueueId, key: bytes) -> bool:
         return key in self._machine.queues.groups[group].processed
 
 
-def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
+def _settlement_conflict_keys(settled: Sequence[Settle]) -> frozenset[Effect]:
     records: list[Effect] = [(op.group, op.lease, offset) for op in settled for offset in op.offsets]
     keys: list[Effect] = [(op.group, key) for op in settled for key in op.processed_keys if key]
     return frozenset([*records, *keys])
 
 
 def _assign_positions(
-    ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int
-) -> list[Place]:
+    ids: Sequence[str], originals: Sequence[DeduplicationEntry | None], offset: Offset, wall_ms: int
+) -> list[RecordPlacement]:
     """Return the offset and append time for each record id in `ids`. New ids get consecutive offsets from `offset` on,
     and a duplicate gets the offset and time of its original.
     """
     new: dict[str, Offset] = {}
-    places: list[Place] = []
+    places: list[RecordPlacement] = []
     for record_id, original in zip(ids, originals, strict=True):
         if original is not None:
-            places.append(Place(original.base_offset, True, original.wall_ms))
+            places.append(RecordPlacement(original.base_offset, True, original.wall_ms))
         else:
             is_repeated = record_id in new
-            places.append(Place(new.setdefault(record_id, Offset(offset + len(new))), is_repeated, wall_ms))
+            places.append(RecordPlacement(new.setdefault(record_id, Offset(offset + len(new))), is_repeated, wall_ms))
     return places
 
 
@@ -184,7 +184,7 @@ def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqErro
 
 
 @frozen
-class _Admission:
+class _CachedAdmission:
     """A request for plain records that passed admission, which vouches for others like it."""
 
     at: Tick
@@ -212,14 +212,14 @@ class PartitionLeader(Leadership):
         self.enlistments = Enlistments()
         self.mirror = MirrorLeader(replica)
         self._machine = machine
-        self._overlay = Overlay(machine.producers, machine.message_ids)
-        self._persisted_seen = LogIndex(0)
-        self._gate = DepthLimiter(replica.id)
+        self._producer_state_overlay = DeduplicationOverlay(machine.producers, machine.message_ids)
+        self._last_persisted_index = LogIndex(0)
+        self._depth_limiter = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
-        self._last_admission: _Admission | None = None
-        self._last_shared = _SharedEntry(LogIndex(0), appended_at=now, requests=0, is_in_flight=False)
+        self._last_admission: _CachedAdmission | None = None
+        self._last_shared_entry = _SharedEntry(LogIndex(0), appended_at=now, requests=0, is_in_flight=False)
         """The newest shared entry. While it is uncommitted, the next one is filled."""
-        self._commit_ticks = 0
+        self._commit_latency_ticks = 0
         """The commit latency of the last shared entry that was committed."""
 
     # -- append ----------------------------------------------------------------------------------------------------
@@ -252,14 +252,14 @@ class PartitionLeader(Leadership):
             self.flush(now, wall_ms)  # records that came before this batch go before it
         stamp = self.group.stamp(now, wall_ms)
         if batch.record_ids:
-            self._append_named(append, batch, now, stamp, room)
+            self._append_deduplicated(append, batch, now, stamp, room)
             return
         try:
-            decision = self._overlay.decide(batch, stamp.log_tick)
+            decision = self._producer_state_overlay.decide(batch, stamp.log_tick)
         except (OutOfOrderSequence, UnknownProducer) as error:
             # The previous batch may be missing because the log accepts nothing right now. Kafka clients would treat a
             # gap as data loss, and resend stored records under other sequence numbers.
-            self._expect_room(self._settled_batches.draft(batch, stamp, request.settled))
+            self._expect_raft_log_room(self._settled_batches.build_proposal(batch, stamp, request.settled))
             # A client trusts this error only from a leader at least as new as the one that acknowledged its last batch.
             error.metadata["leader_epoch"] = str(self.term)
             raise
@@ -267,9 +267,9 @@ class PartitionLeader(Leadership):
             self._await_original(decision, append, now)
             return
         if batch.transaction:
-            state = self._overlay.producer(batch.transaction, stamp.log_tick)
+            state = self._producer_state_overlay.producer(batch.transaction, stamp.log_tick)
             self.enlistments.expect(batch, state, request.enlistment)
-        draft = self._settled_batches.draft(batch, stamp, request.settled)
+        draft = self._settled_batches.build_proposal(batch, stamp, request.settled)
         offset = self.group.end_offset
         if request.expected_offset not in (None, offset):
             raise UnexpectedOffset(
@@ -280,10 +280,12 @@ class PartitionLeader(Leadership):
         index = self._propose_batch(batch, room, draft)
         if request.settled:
             self._settled_batches.note_proposed(index, request.settled)
-        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick))
+        self._producer_state_overlay.note_proposed_batch(
+            batch, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
+        )
         self._await_ack(self._pending_ack(append, index, offset, now, stamp.wall_ms), now)
 
-    def _append_named(
+    def _append_deduplicated(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: Stamp, room: DepthContext | None
     ) -> None:
         """Append a batch whose records have deduplication ids, leaving out the duplicates.
@@ -291,13 +293,15 @@ class PartitionLeader(Leadership):
         The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
         one entry: its own or that of the newest original.
         """
-        originals = self._overlay.originals(batch.record_ids, stamp.log_tick, batch.former_ids)
+        originals = self._producer_state_overlay.find_original_records(
+            batch.record_ids, stamp.log_tick, batch.former_ids
+        )
         offset = self.group.end_offset
         places = _assign_positions(batch.record_ids, originals, offset, stamp.wall_ms)
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
             new = select_records(batch, positions)
-            index = self._propose_batch(new, room, self._settled_batches.draft(new, stamp, ()))
-            self._overlay.note_records(
+            index = self._propose_batch(new, room, self._settled_batches.build_proposal(new, stamp, ()))
+            self._producer_state_overlay.note_records(
                 new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
             )
             pending = self._pending_ack(append, index, offset, now, stamp.wall_ms)
@@ -320,7 +324,7 @@ class PartitionLeader(Leadership):
             self._make_room(batch, room, draft)
         index = self._propose(draft)
         if room is not None:
-            self._gate.note_appended(index, batch)
+            self._depth_limiter.note_appended(index, batch)
         return index
 
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
@@ -331,13 +335,13 @@ class PartitionLeader(Leadership):
         stamp = draft.stamp
         machine = self._machine
         assert stamp is not None
-        self._expect_room(draft)
+        self._expect_raft_log_room(draft)
         if len(machine.transactions):
             stable = machine.last_stable_offset  # an open transaction is not dropped: it may still commit
             room = replace(room, kept_from=stable if room.kept_from is None else min(room.kept_from, stable))
-        first = max(machine.log_start_offset, self._gate.start)
+        first = max(machine.log_start_offset, self._depth_limiter.start)
         try:
-            start = self._gate.admit(
+            start = self._depth_limiter.admit(
                 batch,
                 room,
                 replica.extents,
@@ -353,7 +357,7 @@ class PartitionLeader(Leadership):
         if start is None:
             return
         # After a limit was lowered, one trim could take seconds to apply. The batch still follows the last step.
-        steps = machine.trim_steps(first, start)
+        steps = machine.trim_step_offsets(first, start)
         try:
             replica.node.expect_room(draft.size + (len(steps) + 1) * TRIM_BYTES_MAX)
         except raft.TooMuchUncommitted:
@@ -362,11 +366,11 @@ class PartitionLeader(Leadership):
             body = commands.encode(commands.TrimCommand(step, makes_room=True))
             self._propose(Proposal(commands.VERSION, 0, body, stamp=stamp), EntryKind.COMMAND)
 
-    def _expect_room(self, draft: Proposal) -> None:
+    def _expect_raft_log_room(self, draft: Proposal) -> None:
         """Raise an error unless the Raft log can now accept both the proposal `draft` and a preceding command that
         removes old records."""
         try:
-            self._node.expect_room(draft.size + TRIM_BYTES_MAX)
+            self._raft_node.expect_room(draft.size + TRIM_BYTES_MAX)
         except (raft.NotLeader, raft.TooMuchUncommitted) as error:
             raise _as_api_error(error) from None
 
@@ -385,10 +389,10 @@ class PartitionLeader(Leadership):
         if acks in _REPLICATED and not self._has_all_in_sync(min_in_sync, now):
             members = self.in_sync.members(now)
             if len(members) < min_in_sync:
-                lacking = sorted({voter.node for voter in self.group.voters()} - set(nodes_of(members)))
+                lacking = sorted({voter.node for voter in self.group.voters()} - set(sorted_node_ids(members)))
                 raise NotEnoughReplicas(
-                    f"{len(members)} of the replicas are in sync (nodes {list(nodes_of(members))}, but not {lacking}), "
-                    f"but min_in_sync_replicas requires {min_in_sync}",
+                    f"{len(members)} of the replicas are in sync (nodes {list(sorted_node_ids(members))}, but not "
+                    f"{lacking}), but min_in_sync_replicas requires {min_in_sync}",
                     metadata={"in_sync": str(len(members)), "min_in_sync_replicas": str(min_in_sync)},
                 )
 
@@ -406,10 +410,14 @@ class PartitionLeader(Leadership):
             return False
         if batch.record_ids:
             return all(
-                self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms).log_tick, batch.former_ids)
+                self._producer_state_overlay.find_original_records(
+                    batch.record_ids, self.group.stamp(now, wall_ms).log_tick, batch.former_ids
+                )
             )
         try:
-            return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms).log_tick), Duplicate)
+            return isinstance(
+                self._producer_state_overlay.decide(batch, self.group.stamp(now, wall_ms).log_tick), Duplicate
+            )
         except RaftmqError:
             return False
 
@@ -427,7 +435,7 @@ class PartitionLeader(Leadership):
             return 0
         producer_id = batch.producer_id or batch.transaction
         log_tick = self.group.stamp(now, wall_ms).log_tick
-        is_new_producer = producer_id and self._overlay.producer(producer_id, log_tick) is None
+        is_new_producer = producer_id and self._producer_state_overlay.producer(producer_id, log_tick) is None
         if is_new_producer or batch.message_id or batch.record_ids:
             return machine.memory_bytes
         return 0 if request.settled else machine.queues.memory_bytes
@@ -442,7 +450,7 @@ class PartitionLeader(Leadership):
         self.flush(now, wall_ms)
         self.enlistments.invalidate(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
-        producer = self._overlay.producer(end.producer_id, log_tick)
+        producer = self._producer_state_overlay.producer(end.producer_id, log_tick)
         is_demoted = self.mirror.is_demoted
         if not needs_marker(
             producer, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted
@@ -455,31 +463,31 @@ class PartitionLeader(Leadership):
         index = self._propose(
             Proposal(marker.version, marker.count, marker.header_bytes, marker.payload, marker.crc, stamp)
         )
-        self._overlay.note_end(end.producer_id, end.epoch, index, log_tick, end.number)
+        self._producer_state_overlay.note_transaction_end(end.producer_id, end.epoch, index, log_tick, end.number)
         self.pending_acks.add(PendingAck(index, self.term, offset, 1, Acks.QUORUM, deadline, done, now))
         return True
 
-    def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
+    def expect_transaction(self, op: AckInTransaction, enlistment: Enlistment | None, log_tick: int) -> None:
         """Check that the request `op` may acknowledge queue messages as part of a producer's transaction at time
         `log_tick` on the log's monotonic clock. Raises FencedProducer, or NotReady if the partition first has to
         register, or register again, with the transaction's coordinator.
         """
         self.mirror.expect_writable()
-        state = self._overlay.producer(op.producer_id, log_tick)
-        state_after_join(state, op.producer_id, op.producer_epoch, log_tick)
-        if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
+        state = self._producer_state_overlay.producer(op.producer_id, log_tick)
+        state_after_transaction_join(state, op.producer_id, op.producer_epoch, log_tick)
+        if not self.enlistments.is_enlisted(state, op.producer_epoch, enlistment):
             raise NotReady("the transaction is not open in this partition: try again", field="transaction")
 
-    def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
+    def note_transactional_ack(self, op: AckInTransaction, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed log entry `index` acknowledges queue messages as part of a producer's
         transaction."""
         with suppress(RaftmqError):  # another op of the entry came before it: replicas reject this one as well
-            self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
+            self._producer_state_overlay.note_transaction_join(op.producer_id, op.producer_epoch, index, log_tick)
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
         """Whether this transaction is open in this partition, as far as this leader knows."""
-        state = self._overlay.producer(producer_id, self.group.stamp(now, wall_ms).log_tick)
-        return self.enlistments.is_known(state, epoch, None)
+        state = self._producer_state_overlay.producer(producer_id, self.group.stamp(now, wall_ms).log_tick)
+        return self.enlistments.is_enlisted(state, epoch, None)
 
     def _await_original(self, duplicate: Duplicate, append: PendingAppend, now: Tick) -> None:
         """Acknowledge a duplicate batch once its original has reached the acks level that the retry requests."""
@@ -502,7 +510,7 @@ class PartitionLeader(Leadership):
 
     def _await_ack(self, pending: PendingAck, now: Tick) -> None:
         if pending.acks is Acks.NONE:
-            pending.end(self._ack(pending, now))
+            pending.end(self._build_ack(pending, now))
         else:
             self.pending_acks.add(pending)
 
@@ -510,21 +518,21 @@ class PartitionLeader(Leadership):
         """Return whether the deduplication window for message ids is up to date: this leader is serving and already
         uses `window`.
         """
-        return self.is_current and self.group.can_serve() and self._overlay.window == window
+        return self.is_current and self.group.can_serve() and self._producer_state_overlay.window == window
 
-    def remember_ids(self, window: Window, now: Tick, wall_ms: int) -> bool:
+    def propose_dedup_window(self, window: Window, now: Tick, wall_ms: int) -> bool:
         """Propose `window` as the deduplication window for message ids, and return whether it was proposed. Nothing is
         proposed if it is already in use, or if the Raft core accepts no commands now; in that case, call again later.
         """
-        if not self.is_current or not self.group.can_serve() or self._overlay.window == window:
+        if not self.is_current or not self.group.can_serve() or self._producer_state_overlay.window == window:
             return False
         stamp = self.group.stamp(now, wall_ms)
-        body = commands.encode(commands.WindowCommand(window))
+        body = commands.encode(commands.DeduplicationWindowCommand(window))
         try:
             index = self.group.propose(EntryKind.COMMAND, Proposal(commands.VERSION, 0, body, stamp=stamp))
         except raft.RaftError:
             return False
-        self._overlay.note_window(window, index, stamp.log_tick)
+        self._producer_state_overlay.note_window(window, index, stamp.log_tick)
         return True
 
     # -- shared entries --------------------------------------------------------------------------------------------
@@ -540,19 +548,19 @@ class PartitionLeader(Leadership):
         """Return whether the accumulated produce requests may be appended now: the previous batch of them has
         committed, or one of them has acks LEADER or NONE.
         """
-        return self.accumulator.is_urgent or self._node.commit_index >= self._last_shared.index
+        return self.accumulator.is_urgent or self._raft_node.commit_index >= self._last_shared_entry.index
 
-    def has_accumulated(self) -> bool:
+    def has_accumulated_requests(self) -> bool:
         return self.accumulator.deadline is not None
 
-    def flush_due(self, now: Tick, wall_ms: int) -> None:
+    def propose_due_requests(self, now: Tick, wall_ms: int) -> None:
         """Append the accumulated produce requests as one log entry, unless they should wait for the previous such entry
         to commit or for more requests.
         """
         if len(self.accumulator) and self._may_flush():
-            last = self._last_shared
-            shared_by = last.requests if now - last.appended_at <= self._commit_ticks + LINGER_MAX else 0
-            if not self.accumulator.should_linger(now, self._commit_ticks, shared_by):
+            last = self._last_shared_entry
+            shared_by = last.requests if now - last.appended_at <= self._commit_latency_ticks + LINGER_MAX else 0
+            if not self.accumulator.should_linger(now, self._commit_latency_ticks, shared_by):
                 self.flush(now, wall_ms)
 
     def flush(self, now: Tick, wall_ms: int) -> None:
@@ -571,7 +579,7 @@ class PartitionLeader(Leadership):
             self.mirror.expect_writable()
             draft = Proposal(BATCH_VERSION, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
             index = self._propose(draft)
-            self._last_shared = _SharedEntry(index, now, len(appends), is_in_flight=True)
+            self._last_shared_entry = _SharedEntry(index, now, len(appends), is_in_flight=True)
         except (NoLeader, Overloaded, TopicReadOnly) as error:
             for append in appends:
                 append.done(type(error)(error.message, retry_after_ms=error.retry_after_ms))
@@ -597,7 +605,7 @@ class PartitionLeader(Leadership):
         last = self._last_admission
         if last is None or now - last.at >= ticks or last.acks != acks or last.min_in_sync != min_in_sync:
             self._admit(acks, min_in_sync, now)
-            self._last_admission = _Admission(now, acks, min_in_sync)
+            self._last_admission = _CachedAdmission(now, acks, min_in_sync)
 
     # -- progress --------------------------------------------------------------------------------------------------
 
@@ -606,39 +614,39 @@ class PartitionLeader(Leadership):
         pending_acks = self.pending_acks
         if not pending_acks.size:
             return
-        persisted = self._node.persisted_index
-        if persisted > self._persisted_seen:
-            self._persisted_seen = persisted
+        persisted = self._raft_node.persisted_index
+        if persisted > self._last_persisted_index:
+            self._last_persisted_index = persisted
             pending_acks.on_persisted(persisted, now)
         if pending_acks.for_leader:
-            self._end(Acks.LEADER, persisted, now)
+            self._complete_pending_acks(Acks.LEADER, persisted, now)
         if pending_acks.for_quorum:
-            self._end(Acks.QUORUM, applied, now)
+            self._complete_pending_acks(Acks.QUORUM, applied, now)
         if pending_acks.for_all and (first := pending_acks.for_all[0][0]) <= applied:
             held = self.in_sync.index_on_all_replicas(now)
             if first <= held:
-                self._end(Acks.ALL, min(applied, held), now)
+                self._complete_pending_acks(Acks.ALL, min(applied, held), now)
 
     def _note_applied(self, index: LogIndex, now: Tick) -> None:
-        self._overlay.on_applied(index)
-        shared = self._last_shared
+        self._producer_state_overlay.on_applied(index)
+        shared = self._last_shared_entry
         if shared.is_in_flight and index >= shared.index:
             shared.is_in_flight = False
-            self._commit_ticks = now - shared.appended_at
+            self._commit_latency_ticks = now - shared.appended_at
 
-    def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
+    def _complete_pending_acks(self, acks: Acks, index: LogIndex, now: Tick) -> None:
         ack: Ack | None = None
         for pending in self.pending_acks.pop_up_to(acks, index):
             shares = ack is not None and ack.index == pending.index and not pending.duplicate and not ack.duplicate
-            ack = self._ack(pending, now, ack if shares else None)
+            ack = self._build_ack(pending, now, ack if shares else None)
             pending.end(ack)
 
-    def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
+    def _build_ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
         """Build the acknowledgement of a produce request. If `beside` is given, reuse the replicas and timings of that
         acknowledgement, which is for another request in the same log entry.
         """
         if beside is None:
-            matches = self._node.voter_matches()
+            matches = self._raft_node.voter_matches()
             replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
             persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
             sync_ms = persisted_at - pending.proposed_at
@@ -675,7 +683,7 @@ class PartitionLeader(Leadership):
         return not self.pending_acks.size and not len(self.accumulator) and super().is_settled()
 
     def end(self) -> None:
-        leader = self._node.leader
+        leader = self._raft_node.leader
         self.enlistments.invalidate_all()
         for append in self.accumulator.drain():
             append.done(NotLeader("leadership was lost before the records were appended"))

@@ -28,7 +28,7 @@ class NamedGroup:
         return f"{self.kind} {self.name}"
 
 
-def describe_behind(group: NamedGroup | None) -> dict[str, str]:
+def slowest_group_metadata(group: NamedGroup | None) -> dict[str, str]:
     """Return the metadata that names the group which is furthest behind.
 
     ``behind`` holds the kind and the name, and ``behind_kind`` delimits them. The name has no key of its own, because a
@@ -37,16 +37,16 @@ def describe_behind(group: NamedGroup | None) -> dict[str, str]:
     return {} if group is None else {"behind": str(group), "behind_kind": group.kind}
 
 
-def build_queue_full(metadata: Mapping[str, str]) -> QueueFull:
+def build_queue_full_error(metadata: Mapping[str, str]) -> QueueFull:
     """Return the error for the metadata that `QueueFull` documents."""
     return QueueFull(_build_message(metadata, is_hidden=False), retry_after_ms=RETRY_AFTER_MS, metadata=metadata)
 
 
-def hide_group(error: QueueFull, is_visible: Callable[[str], bool]) -> QueueFull:
+def redact_group_name(error: QueueFull, is_visible: Callable[[str], bool]) -> QueueFull:
     """Return `error` without the group that it names, unless the group's exact name is known and `is_visible`."""
     if error.metadata.keys().isdisjoint(_GROUP_KEYS):
         return error
-    name = _read_name(error.metadata)
+    name = _group_name_from_metadata(error.metadata)
     if name is not None and is_visible(name):
         return error
     return QueueFull(
@@ -58,7 +58,7 @@ def hide_group(error: QueueFull, is_visible: Callable[[str], bool]) -> QueueFull
     )
 
 
-def _read_name(metadata: Mapping[str, str]) -> str | None:
+def _group_name_from_metadata(metadata: Mapping[str, str]) -> str | None:
     if "queue_group" in metadata:
         return metadata["queue_group"]
     if "behind_kind" not in metadata or len(metadata["behind"].encode()) > _UNCUT_BYTES_MAX:

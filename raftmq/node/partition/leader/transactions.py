@@ -60,42 +60,42 @@ class Enlistments:
     yet."""
 
     def __init__(self) -> None:
-        self._waiting: dict[ProducerId, list[Enlistment]] = {}
+        self._pending_by_producer: dict[ProducerId, list[Enlistment]] = {}
 
     def begin(self, producer_id: ProducerId) -> Enlistment:
         """Start registering the partition in a transaction. Call this before the request to the coordinator, and always
         call ``end`` afterwards."""
         enlistment = Enlistment(producer_id)
-        self._waiting.setdefault(producer_id, []).append(enlistment)
+        self._pending_by_producer.setdefault(producer_id, []).append(enlistment)
         return enlistment
 
     def end(self, enlistment: Enlistment) -> None:
         """Invalidate a transaction registration whose first batch was appended or abandoned."""
         enlistment.is_void = True
-        waiting = self._waiting.get(enlistment.producer_id, [])
+        waiting = self._pending_by_producer.get(enlistment.producer_id, [])
         if enlistment in waiting:
             waiting.remove(enlistment)
         if not waiting:
-            self._waiting.pop(enlistment.producer_id, None)
+            self._pending_by_producer.pop(enlistment.producer_id, None)
 
     def invalidate(self, producer_id: ProducerId) -> None:
         """Invalidate the producer's pending registrations, because its transaction has ended in this partition."""
-        for enlistment in self._waiting.pop(producer_id, []):
+        for enlistment in self._pending_by_producer.pop(producer_id, []):
             enlistment.is_void = True
 
     def invalidate_all(self) -> None:
         """Invalidate all pending transaction registrations, because this leader's term has ended."""
-        for producer_id in list(self._waiting):
+        for producer_id in list(self._pending_by_producer):
             self.invalidate(producer_id)
 
     def expect(self, batch: CheckedBatch, state: ProducerState | None, enlistment: Enlistment | None) -> None:
         """Raise NotEnlisted if `batch` is the first of its transaction and the partition may not be registered with the
         coordinator."""
-        if batch.transaction and not self.is_known(state, batch.producer_epoch, enlistment):
+        if batch.transaction and not self.is_enlisted(state, batch.producer_epoch, enlistment):
             raise NotEnlisted
 
     @staticmethod
-    def is_known(state: ProducerState | None, epoch: int, enlistment: Enlistment | None) -> bool:
+    def is_enlisted(state: ProducerState | None, epoch: int, enlistment: Enlistment | None) -> bool:
         """Return whether the partition is certainly registered with the transaction's coordinator: the transaction is
         already open in it, or `enlistment` is valid."""
         if state is not None and state.epoch == epoch and state.transaction is not None:

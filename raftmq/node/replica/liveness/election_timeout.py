@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 
-from raftmq.common.aligned_timers import turn_after
+from raftmq.common.aligned_timers import next_aligned_tick
 from raftmq.common.ids import NodeId, ReplicaId, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
@@ -23,15 +23,15 @@ class LoopLag:
     was suspended."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._sample_cap_ms = most
         self._mean = 0.0
         self._deviation = 0.0
-        self._worst = 0.0
+        self._worst_recent_ms = 0.0
 
-    def note(self, late: int) -> None:
+    def add_sample(self, late: int) -> None:
         """Add a sample: something ran `late` milliseconds after it was due."""
-        late = min(late, self._most)
-        self._worst = max(late, self._worst * (1 - 1 / FALLS))
+        late = min(late, self._sample_cap_ms)
+        self._worst_recent_ms = max(late, self._worst_recent_ms * (1 - 1 / FALLS))
         error = late - self._mean
         spread = abs(error) - self._deviation
         self._mean += error / (MEAN_RISES if error > 0 else FALLS)
@@ -42,7 +42,7 @@ class LoopLag:
         """The expected delay of the event loop, in milliseconds: the mean plus four deviations, capped at the worst
         recent delay. The cap is needed because the deviation falls slowly, which would overestimate a loop that is only
         occasionally late."""
-        return int(min(self._worst, self._mean + DEVIATIONS * self._deviation))
+        return int(min(self._worst_recent_ms, self._mean + DEVIATIONS * self._deviation))
 
 
 class RepeatedLag(LoopLag):
@@ -55,14 +55,14 @@ class RepeatedLag(LoopLag):
     def __init__(self, most: int, window: int) -> None:
         super().__init__(most)
         self._window = window
-        self._recent: deque[tuple[int, Tick]] = deque()
+        self._recent_samples: deque[tuple[int, Tick]] = deque()
         """Samples with their times, in descending order of size. Those followed by a larger one are left out."""
 
-    def note_at(self, late: int, now: Tick) -> None:
-        recent = self._recent
+    def add_sample_at(self, late: int, now: Tick) -> None:
+        recent = self._recent_samples
         while recent and recent[0][1] < now - late - self._window:
             recent.popleft()
-        self.note(min(late, recent[0][0]) if recent else 0)
+        self.add_sample(min(late, recent[0][0]) if recent else 0)
         while recent and recent[-1][0] <= late:
             recent.pop()
         recent.append((late, now))
@@ -132,24 +132,24 @@ class AdaptiveTimeout:
 
     def __init__(self, config: RaftConfig, heartbeats: NodeHeartbeats, me: ReplicaId | None = None) -> None:
         self._me = me
-        self._least = config.election_timeout
-        self._most = CEILING * config.election_timeout
-        self._interval = config.heartbeat_interval
+        self._min_timeout = config.election_timeout
+        self._max_timeout = CEILING * config.election_timeout
+        self._heartbeat_interval = config.heartbeat_interval
         self._heartbeats = heartbeats
         self.next_beat = Tick(0)
         """When heartbeats are due."""
-        self._new_lag = partial(RepeatedLag, self._most, CALM * self._least)
-        self._own_lag = self._new_lag()
-        self._any = LoopLag(self._most)
+        self._create_lag_estimator = partial(RepeatedLag, self._max_timeout, CALM * self._min_timeout)
+        self._own_lag = self._create_lag_estimator()
+        self._lag_including_pauses = LoopLag(self._max_timeout)
         """The delay including single pauses."""
-        self._sustained = LoopLag(self._most)
+        self._sustained_lag = LoopLag(self._max_timeout)
         """The delay that two consecutive heartbeats had in common, to which a single pause adds nothing."""
         self._last_delay = 0
-        self.pauses = Pauses(self._interval)
-        self._answers: dict[NodeId, HeartbeatAcks] = {}
-        self._by_node: dict[NodeId, int] = {}
-        self._majority = self._quorum = self._least
-        self.shortest = self._least
+        self.pauses = Pauses(self._heartbeat_interval)
+        self._heartbeat_acks_by_node: dict[NodeId, HeartbeatAcks] = {}
+        self._timeout_by_node: dict[NodeId, int] = {}
+        self._majority_timeout = self._quorum = self._min_timeout
+        self.shortest = self._min_timeout
         """The shortest current timeout. No replica on this node gives up on a leader sooner."""
 
     def heartbeats_due(self, now: Tick) -> bool:
@@ -160,11 +160,11 @@ class AdaptiveTimeout:
             delay = now - self.next_beat
             if (pause := self.pauses.detect(delay, self._own_lag.expected_ms, now)) is not None:
                 self._heartbeats.discount_pause(pause.unexpected_ms, now)
-            self._own_lag.note_at(delay, now)
-            self._any.note(delay)
-            self._sustained.note(min(delay, self._last_delay))
+            self._own_lag.add_sample_at(delay, now)
+            self._lag_including_pauses.add_sample(delay)
+            self._sustained_lag.add_sample(min(delay, self._last_delay))
             self._last_delay = delay
-        self.next_beat = turn_after(now, self._interval)
+        self.next_beat = next_aligned_tick(now, self._heartbeat_interval)
         self._recompute(now)
         return True
 
@@ -176,43 +176,47 @@ class AdaptiveTimeout:
     def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats
         own_lateness = self._own_lag.expected_ms
-        heartbeats.lateness, heartbeats.loop_delay = own_lateness, self._any.expected_ms
-        previous_answers = self._answers
-        self._answers = {}
-        self._by_node = {}
+        heartbeats.lateness, heartbeats.loop_delay = own_lateness, self._lag_including_pauses.expected_ms
+        previous_answers = self._heartbeat_acks_by_node
+        self._heartbeat_acks_by_node = {}
+        self._timeout_by_node = {}
         timeouts, delays = [], []  # of the nodes that are still heard
         for node in heartbeats.nodes:
-            answers = self._answers[node] = previous_answers.get(node) or HeartbeatAcks(self._new_lag())
+            answers = self._heartbeat_acks_by_node[node] = previous_answers.get(node) or HeartbeatAcks(
+                self._create_lag_estimator()
+            )
             delay = heartbeats.peer(node).lateness
-            self._by_node[node] = self._timeout(max(own_lateness + delay, answers.lateness.expected_ms))
-            if heartbeats.silence_ms(node, now) <= self._most:
-                timeouts.append(self._by_node[node])
+            self._timeout_by_node[node] = self._timeout(max(own_lateness + delay, answers.lateness.expected_ms))
+            if heartbeats.silence_ms(node, now) <= self._max_timeout:
+                timeouts.append(self._timeout_by_node[node])
                 delays.append(delay)
         if timeouts:
             slowest = (
-                min(len(timeouts), (len(self._by_node) + 1) // 2) - 1
+                min(len(timeouts), (len(self._timeout_by_node) + 1) // 2) - 1
             )  # this node and the fastest half are a majority
-            self._majority, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
+            self._majority_timeout, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
         else:
-            self._majority = self._timeout(own_lateness)
+            self._majority_timeout = self._timeout(own_lateness)
             others = 0
-        self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected_ms)))
-        self.shortest = min([self._majority, *self._by_node.values()])
+        self._quorum = max(self._majority_timeout, self._timeout(BURST * max(others, self._sustained_lag.expected_ms)))
+        self.shortest = min([self._majority_timeout, *self._timeout_by_node.values()])
 
     # -- heartbeats and acknowledgements -----------------------------------------------------------------------------
 
-    def may_beat(self, node: NodeId, now: Tick) -> bool:
+    def may_send_heartbeat(self, node: NodeId, now: Tick) -> bool:
         """Return whether a due heartbeat should be sent to `node`. Heartbeats are skipped while too many are
         unacknowledged, because a node that cannot keep up would also fall further behind with votes and records. At
         least two are sent per election timeout."""
-        answers = self._answers.get(node)
+        answers = self._heartbeat_acks_by_node.get(node)
         return (
-            answers is None or answers.outstanding_count < AHEAD or now - answers.asked_at >= self._by_node[node] // 2
+            answers is None
+            or answers.outstanding_count < AHEAD
+            or now - answers.asked_at >= self._timeout_by_node[node] // 2
         )
 
     def note_heartbeat_sent(self, node: NodeId, sequence: int, now: Tick) -> None:
         """Record that a heartbeat is being sent to `node`."""
-        if (answers := self._answers.get(node)) is not None:
+        if (answers := self._heartbeat_acks_by_node.get(node)) is not None:
             answers.newest = sequence
             answers.asked_at = now
             if answers.timed is None:
@@ -221,43 +225,45 @@ class AdaptiveTimeout:
     def note_heartbeat_acked(self, node: NodeId, sequence: int, now: Tick) -> None:
         """Record that `node` acknowledged this heartbeat and all earlier ones. The acknowledgement may have waited for
         that node's own next heartbeat."""
-        if (answers := self._answers.get(node)) is None:
+        if (answers := self._heartbeat_acks_by_node.get(node)) is None:
             return
         answers.last = max(answers.last, sequence)
         if answers.timed is not None and sequence >= answers.timed[0]:
-            answers.lateness.note_at(max(0, now - answers.timed[1] - self._interval), now)
+            answers.lateness.add_sample_at(max(0, now - answers.timed[1] - self._heartbeat_interval), now)
             answers.timed = None
 
     def overdue_nodes(self) -> list[NodeId]:
         """Return the nodes that have left as many heartbeats unacknowledged as may be in flight."""
-        return [node for node, answers in self._answers.items() if answers.outstanding_count >= AHEAD]
+        return [node for node, answers in self._heartbeat_acks_by_node.items() if answers.outstanding_count >= AHEAD]
 
-    def unread_since(self, member: ReplicaId) -> Tick | None:
+    def overdue_heartbeat_sent_at(self, member: ReplicaId) -> Tick | None:
         """Return when a heartbeat was sent that the node of `member` has not acknowledged although it is overdue, or
         None if there is none. Whatever was sent later waits behind that heartbeat."""
-        answers = self._answers.get(member.node)
+        answers = self._heartbeat_acks_by_node.get(member.node)
         if answers is None or answers.timed is None or answers.outstanding_count < AHEAD:
             return None
         return answers.timed[1]
 
     def note_connected(self, node: NodeId) -> None:
         """Record a new stream to `node`. Earlier heartbeats may have been lost."""
-        if (answers := self._answers.get(node)) is not None:
+        if (answers := self._heartbeat_acks_by_node.get(node)) is not None:
             answers.last = answers.newest
             answers.timed = None
 
     # -- election timeouts -------------------------------------------------------------------------------------------
 
-    def with_leader(self, leader: ReplicaId | None) -> int:
+    def timeout_for_leader(self, leader: ReplicaId | None) -> int:
         """Return the election timeout for a follower of `leader`, in milliseconds. If `leader` is None, return how long
         a majority may take to respond. If it is on this node, return how long it may lead without a quorum."""
         if leader is None:
-            return self._majority
-        return self._by_node.get(leader.node) or (self._quorum if leader == self._me else self._majority)
+            return self._majority_timeout
+        return self._timeout_by_node.get(leader.node) or (
+            self._quorum if leader == self._me else self._majority_timeout
+        )
 
     def timeout_factor(self, node: NodeId) -> float:
         """Return the factor, from 1 to ``CEILING``, by which delays have lengthened the timeout for `node`."""
-        return self._by_node.get(node, self._majority) / self._least
+        return self._timeout_by_node.get(node, self._majority_timeout) / self._min_timeout
 
     def _timeout(self, late: int) -> int:
-        return min(self._most, max(self._least, self._least // 2 + late))
+        return min(self._max_timeout, max(self._min_timeout, self._min_timeout // 2 + late))

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.node.io_interfaces import DiskLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.io_interfaces import DiskSpaceLevel, ListenerAddresses, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.node.replica.interfaces import ReplicaState
-from raftmq.node.replica.liveness.leadership_deltas import LedGroups, differences
+from raftmq.node.replica.liveness.leadership_deltas import LedGroups, gained_and_lost_leaderships
 
 NEVER = Tick(-(1 << 62))
 LAST_WORDS = 500
@@ -42,7 +42,7 @@ class PeerState:
     """The id of the peer's store."""
     heard: Tick = NEVER
     """When its last frame of any kind arrived. See ``discount_pause``."""
-    disk: DiskLevel = DiskLevel.AMPLE
+    disk: DiskSpaceLevel = DiskSpaceLevel.AMPLE
     is_leaving: bool = False
     downgrade_window_ms: int = 0
     lateness: int = 0
@@ -97,7 +97,7 @@ class NodeHeartbeats:
         kafka_address: tuple[str, int] | None = None,
         listener_addresses: ListenerAddresses = (),
     ) -> None:
-        self.disk = DiskLevel.AMPLE
+        self.disk = DiskSpaceLevel.AMPLE
         """The free-space level of this node's disk, sent with every heartbeat."""
         self.is_leaving = False
         """Whether this node is about to stop. Peers then neither transfer leadership to it nor wait for its
@@ -116,23 +116,23 @@ class NodeHeartbeats:
         self.kafka_address = kafka_address
         """This node's address for Kafka clients, or None."""
         self.listener_addresses = listener_addresses
-        self._shaken: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
+        self._contact_loss_listener: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
         self._local_term = local_term
         self._peers: dict[NodeId, PeerState] = {}
-        self._dead: dict[NodeId, tuple[BootCount, Tick]] = {}
+        self._dead_processes: dict[NodeId, tuple[BootCount, Tick]] = {}
         """Processes that are known to be gone, and since when."""
-        self._first_version = 1
+        self._initial_led_version = 1
         """The initial version of each set of led Raft groups. A node that is removed and added again must not mistake a
         new set for an old one."""
 
-    def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
+    def set_contact_loss_listener(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
         """Register `listener` to be called when a peer's heartbeats are about to stop serving as Raft heartbeats for
         some Raft groups, so that the timers which those groups suspended while idle can be restarted.
 
         It receives the node and the affected Raft groups, or None for all (see ``leader_contact`` and
-        ``follower_contact``). It is not called for a node that merely goes silent; see ``is_steady``.
+        ``follower_contact``). It is not called for a node that merely goes silent; see ``has_contact_since``.
         """
-        self._shaken = listener
+        self._contact_loss_listener = listener
 
     def discount_pause(self, pause_ms: int, now: Tick) -> None:
         """Move the last contact with each peer forward by `pause_ms`, for which this node did not run.
@@ -146,7 +146,7 @@ class NodeHeartbeats:
             if peer.acked != NEVER:
                 peer.acked = Tick(min(now, peer.acked + pause_ms))
 
-    def set_disk(self, level: DiskLevel) -> None:
+    def set_disk_level(self, level: DiskSpaceLevel) -> None:
         """Set the free-space level of this node's disk."""
         self.disk = level
 
@@ -155,11 +155,11 @@ class NodeHeartbeats:
     def set_peers(self, nodes: list[NodeId]) -> None:
         """Set the other nodes of the cluster."""
         for gone in [node for node in self._peers if node not in nodes]:
-            self._shaken(gone, None)
-            self._first_version = max(self._first_version, self._peers.pop(gone).led.version + 1)
+            self._contact_loss_listener(gone, None)
+            self._initial_led_version = max(self._initial_led_version, self._peers.pop(gone).led.version + 1)
         for node in nodes:
             if node not in self._peers:
-                self._peers[node] = PeerState(led=LedGroups(self._first_version))
+                self._peers[node] = PeerState(led=LedGroups(self._initial_led_version))
 
     @property
     def nodes(self) -> list[NodeId]:
@@ -253,9 +253,9 @@ class NodeHeartbeats:
             return []
         disputes = {group: term for group, term in ack.disputed.items() if group in peer.led.terms}
         if ack.led_version < peer.acked_version:
-            self._shaken(sender.node, None)
+            self._contact_loss_listener(sender.node, None)
         elif disputed := disputes.keys() - peer.disputes.keys():
-            self._shaken(sender.node, disputed)
+            self._contact_loss_listener(sender.node, disputed)
         peer.acked = now
         peer.acked_version = ack.led_version
         peer.disputes = disputes
@@ -275,7 +275,7 @@ class NodeHeartbeats:
             if sender.boot < peer.boot and sender.store == peer.store:
                 return SenderStatus.OUTDATED
             status = SenderStatus.RESTARTED
-            self._shaken(sender.node, None)
+            self._contact_loss_listener(sender.node, None)
             peer.boot = sender.boot
             peer.store = sender.store
             peer.held = {}
@@ -285,10 +285,10 @@ class NodeHeartbeats:
             peer.unacked = 0
             peer.acked_version = 0
         peer.heard = now
-        if sender.node in self._dead:
-            boot, died = self._dead[sender.node]
+        if sender.node in self._dead_processes:
+            boot, died = self._dead_processes[sender.node]
             if boot != sender.boot:
-                del self._dead[sender.node]
+                del self._dead_processes[sender.node]
             elif now - died < LAST_WORDS:
                 return SenderStatus.OUTDATED
         return status
@@ -297,25 +297,25 @@ class NodeHeartbeats:
         """Record proof that this process of `node` is dead. Return False if another process has been heard since."""
         if self.peer(node).boot not in (boot, 0):
             return False
-        self._dead[node] = boot, now
+        self._dead_processes[node] = boot, now
         return True
 
     def note_connected(self, node: NodeId) -> None:
         """Record that a stream to `node` was established, so its process is alive."""
-        self._dead.pop(node, None)
+        self._dead_processes.pop(node, None)
 
     def is_dead(self, member: ReplicaId) -> bool:
         """Return whether the replica `member` is known to be gone: its node's process has died, or the node now runs on
         another data directory.
         """
         node, store = member
-        return node in self._dead or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
+        return node in self._dead_processes or self._peers.get(node, _UNKNOWN_PEER).store not in (0, store)
 
     def is_short(self, member: ReplicaId) -> bool:
         """Return whether the node that hosts the replica `member` is low on disk space, out of disk space, or shutting
         down."""
         peer = self._peers.get(member.node, _UNKNOWN_PEER)
-        return peer.disk is not DiskLevel.AMPLE or peer.is_leaving
+        return peer.disk is not DiskSpaceLevel.AMPLE or peer.is_leaving
 
     def on_heartbeat(
         self, sender: PeerInfo, beat: NodeHeartbeat
@@ -333,10 +333,13 @@ class NodeHeartbeats:
         if beat.wall_ms:
             peer.wall_offset = beat.wall_ms - peer.heard
         changed: list[tuple[GroupId, Term]] = []
-        if beat.led is not None and (changes := differences(beat.led, peer.held, peer.held_version)) is not None:
+        if (
+            beat.led is not None
+            and (changes := gained_and_lost_leaderships(beat.led, peer.held, peer.held_version)) is not None
+        ):
             changed, lost = changes
             if lost:
-                self._shaken(sender.node, lost)
+                self._contact_loss_listener(sender.node, lost)
             for group in lost:
                 del peer.held[group]
                 peer.disputed.pop(group, None)
@@ -344,7 +347,7 @@ class NodeHeartbeats:
             peer.held_version = beat.led.version
             peer.kafka_address, peer.listener_addresses = beat.kafka_address, beat.listener_addresses
             for group, _ in changed:
-                self._dispute(peer, group)
+                self._update_leadership_dispute(peer, group)
         # Otherwise, if it leads other groups than we know of, the acknowledgement names the old version and the list
         # follows.
         return NodeHeartbeatAck(beat.sequence, peer.held_version, dict(sorted(peer.disputed.items()))), changed
@@ -354,9 +357,9 @@ class NodeHeartbeats:
         has changed its term, or was created or removed."""
         for peer in self._peers.values():
             if group in peer.held:
-                self._dispute(peer, group)
+                self._update_leadership_dispute(peer, group)
 
-    def _dispute(self, peer: PeerState, group: GroupId) -> None:
+    def _update_leadership_dispute(self, peer: PeerState, group: GroupId) -> None:
         local = self._local_term(group)
         if local is None or local > peer.held[group]:
             peer.disputed[group] = Term(0) if local is None else local
@@ -386,14 +389,14 @@ class NodeHeartbeats:
             return NEVER
         return peer.acked
 
-    def plausible_wall(self, now: Tick, wall_ms: int) -> int:
+    def plausible_wall_ms(self, now: Tick, wall_ms: int) -> int:
         """Return this node's clock reading `wall_ms`, clamped so that it is neither earlier nor later than most nodes'
         clocks. With only two clocks it is unchanged, because either may be wrong."""
         offsets = [peer.wall_offset for peer in self._peers.values() if peer.wall_offset is not None]
         clocks = sorted([wall_ms, *[now + offset for offset in offsets]])
         return min(max(wall_ms, clocks[(len(clocks) - 1) // 2]), clocks[len(clocks) // 2])
 
-    def is_steady(self, node: NodeId, since: Tick) -> bool:
+    def has_contact_since(self, node: NodeId, since: Tick) -> bool:
         """Return whether `node` was heard from, and acknowledged a heartbeat, at `since` or later."""
         peer = self.peer(node)
         return min(peer.heard, peer.acked) >= since
@@ -407,6 +410,6 @@ class NodeHeartbeats:
         if it never was."""
         return now - self.peer(node).heard
 
-    def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
+    def is_dead_or_silent(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
         """Return whether the replica's process is known to be dead, or has been silent for over `adaptive_timeout`."""
         return self.is_dead(member) or self.silence_ms(member.node, now) > adaptive_timeout

@@ -18,14 +18,14 @@ from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.types import Membership, Role
 from raftmq.node.io_interfaces import Clock, Frame, LeaderNotice
 from raftmq.node.replica.application import Application
-from raftmq.node.replica.in_sync import GroupFollowers, InSyncSet, nodes_of
+from raftmq.node.replica.in_sync import GroupFollowers, InSyncSet, sorted_node_ids
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 
 
-class Barriers:
+class ReadBarriers:
     """Linearizable reads: calls that wait until this replica has applied everything acknowledged before they began.
 
     A barrier requests a read index from the Raft core, which a quorum confirms in a round begun after the request
@@ -36,17 +36,17 @@ class Barriers:
     """
 
     def __init__(self) -> None:
-        self._numbers = count(1)
+        self._request_ids = count(1)
         self._pending_reads: dict[int, tuple[GroupId, Callable[[bool], None]]] = {}
-        self._applying: dict[GroupId, list[tuple[LogIndex, int, Callable[[bool], None]]]] = {}
-        self._serving: dict[GroupId, list[Callable[[bool], None]]] = {}
-        self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
+        self._reads_awaiting_apply: dict[GroupId, list[tuple[LogIndex, int, Callable[[bool], None]]]] = {}
+        self._serving_waiters: dict[GroupId, list[Callable[[bool], None]]] = {}
+        self._offset_watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
 
     def barrier(self, replica: Replica, now: Tick, done: Callable[[bool], None]) -> None:
         """Start a linearizable read. ``done`` is called with True once it may be served, or with False if this replica
         does not lead. The caller must schedule the Raft group for processing.
         """
-        number = next(self._numbers)
+        number = next(self._request_ids)
         self._pending_reads[number] = (replica.id, done)
         try:
             replica.node.read_index(number, now)
@@ -64,33 +64,33 @@ class Barriers:
         if index is None:
             done(False)
         else:
-            heappush(self._applying.setdefault(replica.id, []), (index, number, done))
+            heappush(self._reads_awaiting_apply.setdefault(replica.id, []), (index, number, done))
 
     def watch(self, replica: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
         """Call ``done`` as soon as the record at `offset` is committed. With `stable`, also wait until no transaction
-        before it is open. Return an id to pass to ``unwatch``."""
-        number = next(self._numbers)
-        self._watches.setdefault(replica.id, {})[number] = (offset, stable, done)
+        before it is open. Return an id to pass to ``unwatch_offset``."""
+        number = next(self._request_ids)
+        self._offset_watches.setdefault(replica.id, {})[number] = (offset, stable, done)
         return number
 
-    def unwatch(self, group_id: GroupId, number: int) -> None:
+    def unwatch_offset(self, group_id: GroupId, number: int) -> None:
         """Cancel a watch. This does nothing if ``done`` was already called."""
-        self._watches.get(group_id, {}).pop(number, None)
+        self._offset_watches.get(group_id, {}).pop(number, None)
 
     def when_serving(self, replica: Replica, done: Callable[[bool], None]) -> None:
         """Call ``done`` as soon as this new leader has applied its term's first entry."""
-        self._serving.setdefault(replica.id, []).append(done)
+        self._serving_waiters.setdefault(replica.id, []).append(done)
 
     def on_progress(self, replica: Replica) -> None:
         group_id = replica.id
-        if group_id in self._serving and replica.can_serve():
-            for done in self._serving.pop(group_id):
+        if group_id in self._serving_waiters and replica.can_serve():
+            for done in self._serving_waiters.pop(group_id):
                 done(True)
-        if group_id in self._applying:
-            applying = self._applying[group_id]
+        if group_id in self._reads_awaiting_apply:
+            applying = self._reads_awaiting_apply[group_id]
             while applying and applying[0][0] <= replica.machine.applied_index:
                 heappop(applying)[2](True)
-        if group_id in self._watches and (watches := self._watches[group_id]):
+        if group_id in self._offset_watches and (watches := self._offset_watches[group_id]):
             ends = replica.machine.next_offset, replica.machine.last_stable_offset
             for number in [number for number, (offset, stable, _) in watches.items() if offset < ends[stable]]:
                 watches.pop(number)[2](True)
@@ -98,7 +98,7 @@ class Barriers:
     def on_became_follower(self, group_id: GroupId) -> None:
         """Fail the callbacks that wait for this node to serve as leader, because it is now a follower. It may have been
         elected and deposed again at once."""
-        for done in self._serving.pop(group_id, []):
+        for done in self._serving_waiters.pop(group_id, []):
             done(False)
 
     def on_leadership_lost(self, group_id: GroupId) -> None:
@@ -108,9 +108,9 @@ class Barriers:
                 del self._pending_reads[number]
                 done(False)
         self.on_became_follower(group_id)
-        for _, _, done in sorted(self._applying.pop(group_id, []), key=lambda item: item[:2]):
+        for _, _, done in sorted(self._reads_awaiting_apply.pop(group_id, []), key=lambda item: item[:2]):
             done(False)
-        for _, _, done in self._watches.pop(group_id, {}).values():
+        for _, _, done in self._offset_watches.pop(group_id, {}).values():
             done(False)
 
 
@@ -136,7 +136,7 @@ class ReplicaEvents:
         """Called when a local replica must fetch a snapshot. The snapshot's parts go to
         ``ReplicaManager.installer``."""
 
-    def campaign_began(self, replica: Replica) -> None:
+    def on_campaign_began(self, replica: Replica) -> None:
         """Called when a local replica requests votes in a new term. A failed pre-vote starts no term."""
 
     def on_leadership_began(self, replica: Replica) -> None:
@@ -173,7 +173,7 @@ class LeaderTable:
         me: NodeId,
         clock: Clock,
         heartbeats: NodeHeartbeats,
-        barriers: Barriers,
+        barriers: ReadBarriers,
         events: ReplicaEvents,
         application: Application,
         lag_max: int,
@@ -188,7 +188,7 @@ class LeaderTable:
         self._lag_max = lag_max
         self.probation = Probation(heartbeats, lag_max, events.on_probation_changed)
         self.untold: dict[GroupId, LeaderNotice] = {}
-        """The notices that ``take_notices`` will return."""
+        """The notices that ``take_announcements`` will return."""
         self.led: dict[GroupId, Replica] = {}
         """The groups that this node leads."""
         self.coordinated: dict[GroupId, Replica] = {}
@@ -197,7 +197,7 @@ class LeaderTable:
         self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
         """Number of notices accepted so far."""
-        self._vouched: dict[GroupId, Membership] = {}
+        self._advertised_memberships: dict[GroupId, Membership] = {}
         """The configuration whose nodes learn from the heartbeats that this node leads the group."""
 
     # -- leaderships -------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class LeaderTable:
         if replica.status.is_halted:
             self._events.on_replica_halted(replica)
         elif replica.node.role is Role.CANDIDATE:
-            self._events.campaign_began(replica)
+            self._events.on_campaign_began(replica)
         begins = leads and replica.leadership is None
         if begins:
             now = self._clock.tick()
@@ -239,7 +239,7 @@ class LeaderTable:
             replica.leadership = None
             del self.led[replica.id]
             self.coordinated.pop(replica.id, None)
-            self._vouched.pop(replica.id, None)
+            self._advertised_memberships.pop(replica.id, None)
             self._events.on_leadership_ended(replica)
         self._barriers.on_leadership_lost(replica.id)
 
@@ -249,7 +249,7 @@ class LeaderTable:
         """
         leadership = replica.leadership
         assert leadership is not None
-        if replica.node.membership is not self._vouched.get(replica.id):
+        if replica.node.membership is not self._advertised_memberships.get(replica.id):
             self.add_to_heartbeats(replica)
         now = self._clock.tick()
         leadership.note_progress(now)
@@ -260,7 +260,7 @@ class LeaderTable:
         """If this node leads the replica's Raft group, include that leadership in its heartbeats to all nodes that have
         a replica of the group."""
         if replica.leadership is not None:
-            membership = self._vouched[replica.id] = replica.node.membership
+            membership = self._advertised_memberships[replica.id] = replica.node.membership
             replica.leadership.note_new_voters()
             nodes = {member.node for member in membership.all} - {self._me}
             self._heartbeats.note_leading(replica.id, replica.leadership.term, nodes)
@@ -278,9 +278,9 @@ class LeaderTable:
         leadership = replica.leadership
         if leadership is None or not replica.can_serve():
             return
-        members = tuple(leadership.in_sync.report(self.probation, now))
-        if leadership.announce(members):
-            notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
+        members = tuple(leadership.in_sync.report_to_probation(self.probation, now))
+        if leadership.note_in_sync_members(members):
+            notice = LeaderNotice(replica.id, leadership.term, self._me, sorted_node_ids(members), self.news + 1)
             self.untold[notice.group] = notice
             self.store_announcement(notice)
 
@@ -300,7 +300,7 @@ class LeaderTable:
         self.news += 1
         self._events.on_leader_known(notice)
 
-    def take_notices(self) -> Frame:
+    def take_announcements(self) -> Frame:
         """Return and clear the leader announcements that are due to be sent to every other node."""
         untold = self.untold
         self.untold = {}
@@ -342,7 +342,7 @@ class ElectionLimiter:
     separate allowance of ``PLACES`` campaigns per timeout.
 
     A leader that was silent may also be heard again. The groups that have not campaigned yet then go back to it
-    (``still_led_by``), so that one late heartbeat does not cause an election in every group that it leads.
+    (``cancel_elections_led_by``), so that one late heartbeat does not cause an election in every group that it leads.
 
     In a new group the preferred leader goes first: it may wait long for its slot, and other replicas whose timers
     expire meanwhile would only take its votes.
@@ -353,37 +353,37 @@ class ElectionLimiter:
     def __init__(
         self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, timeout: Callable[[], int]
     ) -> None:
-        self._hosted = hosted
+        self._hosted_replicas = hosted
         self._heartbeats = heartbeats
         self._timeout = timeout
-        self._places = PLACES
-        self._cleared: Tick | None = None
+        self._slot_limit = PLACES
+        self._slots_reclaimed_at: Tick | None = None
         """When slots were last reclaimed."""
-        self._standing: dict[GroupId, tuple[int, Tick]] = {}
+        self._running_elections: dict[GroupId, tuple[int, Tick]] = {}
         """The groups that hold a slot, each with the furthest round trip of its election and when that began."""
-        self._waiting: dict[GroupId, Term] = {}
+        self._groups_awaiting_slot: dict[GroupId, Term] = {}
         """The groups that wait for a slot, with the term in which each began to wait."""
-        self._cut_off: dict[GroupId, Term] = {}
+        self._groups_without_majority: dict[GroupId, Term] = {}
         """The groups that could not reach a majority and were not allowed to campaign, each with its term."""
-        self._unanswered: deque[Tick] = deque(maxlen=PLACES)
+        self._unanswered_campaign_times: deque[Tick] = deque(maxlen=PLACES)
         """When the latest campaigns began that could not reach a majority."""
-        self._new: dict[GroupId, int] = {}
+        self._first_campaigns_left: dict[GroupId, int] = {}
         """New groups whose preferred leader is on this node, with the campaigns left. It campaigns at every heartbeat
         while the other nodes create their replicas."""
-        self._first_word: dict[GroupId, tuple[ReplicaId, int, int]] = {}
+        self._deferrals_to_preferred: dict[GroupId, tuple[ReplicaId, int, int]] = {}
         """New groups with a preferred leader elsewhere: that replica, the timeouts still granted to it, and the last
         seen version of its node's led set."""
 
     def add(self, group_id: GroupId, now: Tick) -> None:
         """Register a new Raft group that the local replica should lead."""
-        self._new[group_id] = TRIES
+        self._first_campaigns_left[group_id] = TRIES
         self._start_campaigns([group_id], now)
 
     def defer_to_preferred(self, group_id: GroupId, first: ReplicaId) -> None:
         """Register a new Raft group whose preferred leader is another replica, `first`, so that the local replica
         delays its own election.
         """
-        self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
+        self._deferrals_to_preferred[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def on_role_changed(self, replica: Replica) -> None:
         """Note that a Raft group is no longer new once it has a term, and no longer waits once it has a leader. Call
@@ -391,18 +391,24 @@ class ElectionLimiter:
         if replica.node.leader is not None:
             self._stop_waiting(replica.id)
         if replica.node.term:
-            self._new.pop(replica.id, None)
-            self._first_word.pop(replica.id, None)
+            self._first_campaigns_left.pop(replica.id, None)
+            self._deferrals_to_preferred.pop(replica.id, None)
 
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed Raft group."""
-        for table in (self._new, self._first_word, self._waiting, self._cut_off, self._standing):
+        for table in (
+            self._first_campaigns_left,
+            self._deferrals_to_preferred,
+            self._groups_awaiting_slot,
+            self._groups_without_majority,
+            self._running_elections,
+        ):
             table.pop(group_id, None)
 
     @property
-    def has_waiting(self) -> bool:
+    def has_delayed_elections(self) -> bool:
         """Whether any Raft groups are waiting to start an election, because too many are running on this node."""
-        return bool(self._waiting)
+        return bool(self._groups_awaiting_slot)
 
     def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
         """Return whether the replica may start an election now. If not, it waits until fewer elections are running on
@@ -410,46 +416,46 @@ class ElectionLimiter:
         """
         if replica.id == CONTROLLER_GROUP:
             return True
-        self._cut_off.pop(replica.id, None)
+        self._groups_without_majority.pop(replica.id, None)
         if not self._can_win(replica, now):
             return self._may_ask_silent_nodes(replica, now)
-        if replica.id in self._standing:
+        if replica.id in self._running_elections:
             return True
         if self._defers_to_preferred(replica.id, now):
             return False
         if not self._has_free_slot(now):
-            self._waiting.setdefault(replica.id, replica.node.term)
+            self._groups_awaiting_slot.setdefault(replica.id, replica.node.term)
             return False
-        self._waiting.pop(replica.id, None)
-        self._standing[replica.id] = 0, now
+        self._groups_awaiting_slot.pop(replica.id, None)
+        self._running_elections[replica.id] = 0, now
         return True
 
-    def still_led_by(self, node: NodeId, led_version: int) -> list[tuple[GroupId, Term]]:
+    def cancel_elections_led_by(self, node: NodeId, led_version: int) -> list[tuple[GroupId, Term]]:
         """Cancel the delayed elections of the Raft groups that `node` still leads, and return each (group, term).
 
         Call this for a heartbeat from `node`, which names `led_version`. The heartbeat counts as a Raft heartbeat of
         these groups, just as it does for the groups that had not given up on their leader.
         """
         peer = self._heartbeats.peer(node)
-        if not (self._waiting or self._cut_off) or peer.held_version != led_version:
+        if not (self._groups_awaiting_slot or self._groups_without_majority) or peer.held_version != led_version:
             return []
-        led = sorted(peer.held.items() & (self._waiting | self._cut_off).items())
+        led = sorted(peer.held.items() & (self._groups_awaiting_slot | self._groups_without_majority).items())
         for group_id, _ in led:
             self._stop_waiting(group_id)
         return led
 
     def _stop_waiting(self, group_id: GroupId) -> None:
-        self._waiting.pop(group_id, None)
-        self._cut_off.pop(group_id, None)
+        self._groups_awaiting_slot.pop(group_id, None)
+        self._groups_without_majority.pop(group_id, None)
 
     def start_delayed_elections(self, now: Tick) -> list[GroupId]:
         """Start the elections that were delayed by the limit on concurrent elections, as far as the limit now allows,
         unless another replica has already started one. Return their Raft groups.
         """
         held: list[GroupId] = []
-        while self._waiting and self._has_free_slot(now):
-            group_id = next(iter(self._waiting))
-            if self._is_open(group_id, self._waiting.pop(group_id)):
+        while self._groups_awaiting_slot and self._has_free_slot(now):
+            group_id = next(iter(self._groups_awaiting_slot))
+            if self._is_election_still_needed(group_id, self._groups_awaiting_slot.pop(group_id)):
                 held += self._start_campaigns([group_id], now)
         return held
 
@@ -457,82 +463,89 @@ class ElectionLimiter:
         """Retry the first election of the new Raft groups that this node should lead and that have had none yet. Call
         this at every heartbeat.
         """
-        asking = [group_id for group_id in self._new if group_id not in self._waiting]
+        asking = [group_id for group_id in self._first_campaigns_left if group_id not in self._groups_awaiting_slot]
         for group_id in asking:
-            self._new[group_id] -= 1
-            if not self._new[group_id]:
-                del self._new[group_id]
-        return self._start_campaigns([group_id for group_id in asking if self._is_open(group_id, Term(0))], now)
+            self._first_campaigns_left[group_id] -= 1
+            if not self._first_campaigns_left[group_id]:
+                del self._first_campaigns_left[group_id]
+        return self._start_campaigns(
+            [group_id for group_id in asking if self._is_election_still_needed(group_id, Term(0))], now
+        )
 
     def _start_campaigns(self, group_ids: list[GroupId], now: Tick) -> list[GroupId]:
         for group_id in group_ids:
-            self._hosted[group_id].node.campaign(now)
+            self._hosted_replicas[group_id].node.campaign(now)
         return group_ids
 
     def _may_ask_silent_nodes(self, replica: Replica, now: Tick) -> bool:
-        if len(self._unanswered) == PLACES and now - self._unanswered[0] < self._timeout():
-            self._cut_off[replica.id] = replica.node.term
+        if (
+            len(self._unanswered_campaign_times) == PLACES
+            and now - self._unanswered_campaign_times[0] < self._timeout()
+        ):
+            self._groups_without_majority[replica.id] = replica.node.term
             return False
-        self._unanswered.append(now)
+        self._unanswered_campaign_times.append(now)
         return True
 
     def _has_free_slot(self, now: Tick) -> bool:
-        if len(self._standing) >= self._places and self._cleared != now:
-            self._cleared = now
-            self._clear(now)
-        return len(self._standing) < self._places
+        if len(self._running_elections) >= self._slot_limit and self._slots_reclaimed_at != now:
+            self._slots_reclaimed_at = now
+            self._reclaim_slots(now)
+        return len(self._running_elections) < self._slot_limit
 
     def _defers_to_preferred(self, group_id: GroupId, now: Tick) -> bool:
-        if group_id not in self._first_word:
+        if group_id not in self._deferrals_to_preferred:
             return False
-        first, timers, version = self._first_word[group_id]
+        first, timers, version = self._deferrals_to_preferred[group_id]
         newest = self._heartbeats.peer(first.node).held_version
         if newest != version:
             timers = FIRST_WORD
-        is_fit = not self._heartbeats.is_gone(first, now, self._timeout()) and not self._heartbeats.is_short(first)
+        is_fit = not self._heartbeats.is_dead_or_silent(first, now, self._timeout()) and not self._heartbeats.is_short(
+            first
+        )
         if not timers or not is_fit:
-            del self._first_word[group_id]
+            del self._deferrals_to_preferred[group_id]
             return False
-        self._first_word[group_id] = first, timers - 1, newest
+        self._deferrals_to_preferred[group_id] = first, timers - 1, newest
         return True
 
-    def _is_open(self, group_id: GroupId, term: Term) -> bool:
+    def _is_election_still_needed(self, group_id: GroupId, term: Term) -> bool:
         """Return whether the Raft group has no leader and no election has begun since `term`."""
-        node = self._hosted[group_id].node
+        node = self._hosted_replicas[group_id].node
         return node.leader is None and node.term == term
 
     def _can_win(self, replica: Replica, now: Tick) -> bool:
         timeout = self._timeout()
 
         def is_there(member: ReplicaId) -> int:
-            return member == replica.me or not self._heartbeats.is_gone(member, now, timeout)
+            return member == replica.me or not self._heartbeats.is_dead_or_silent(member, now, timeout)
 
         return bool(quorum_value(replica.node.membership, is_there))
 
-    def _clear(self, now: Tick) -> None:
+    def _reclaim_slots(self, now: Tick) -> None:
         """Stop counting elections that have finished or timed out toward the limit on concurrent elections."""
         timeout = self._timeout()
         late = False
-        for group_id, (furthest, since) in list(self._standing.items()):
-            round_trip = _round_trip(self._hosted[group_id])
+        for group_id, (furthest, since) in list(self._running_elections.items()):
+            round_trip = _election_phase(self._hosted_replicas[group_id])
             if round_trip is None:
-                self._places = min(PLACES, self._places + 1)
+                self._slot_limit = min(PLACES, self._slot_limit + 1)
             elif round_trip > furthest:
-                self._standing[group_id] = round_trip, now
+                self._running_elections[group_id] = round_trip, now
                 continue
             elif now - since >= timeout:
                 late = True
             else:
                 continue
-            del self._standing[group_id]
+            del self._running_elections[group_id]
         if late:
-            self._places = max(PLACES_MIN, self._places // 2)
+            self._slot_limit = max(PLACES_MIN, self._slot_limit // 2)
 
 
 _ROUND_TRIPS = {Role.PRE_CANDIDATE: 0, Role.CANDIDATE: 1, Role.LEADER: 2}
 
 
-def _round_trip(replica: Replica) -> int | None:
+def _election_phase(replica: Replica) -> int | None:
     """Return which round trip of its election the replica is in, or None if it is not campaigning. A new leader counts
     until a majority has heard from it."""
     return None if replica.can_serve() else _ROUND_TRIPS.get(replica.node.role)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftmq.common.ids import GroupId, Term
-from raftmq.node.io_interfaces import LedSet
+from raftmq.node.io_interfaces import LedGroupList
 
 _LEFT = Term(0)
 """Marks a group that has left the set. No leader ever has term 0."""
@@ -29,43 +29,45 @@ class LedGroups:
         self.terms: dict[GroupId, Term] = {}
         self.added_in: dict[GroupId, int] = {}
         """The version in which each group was added with its current term."""
-        self._since = version
-        self._changed_in: dict[GroupId, int] = {}
-        """All groups that have changed after version `_since`, with their last change."""
+        self._oldest_delta_version = version
+        self._change_version_by_group: dict[GroupId, int] = {}
+        """All groups that have changed after version `_oldest_delta_version`, with their last change."""
 
     def put(self, group: GroupId, term: Term) -> None:
         self.terms[group] = term
-        self._change(group)
+        self._record_change(group)
         self.added_in[group] = self.version
 
     def remove(self, group: GroupId) -> None:
         del self.terms[group], self.added_in[group]
-        self._change(group)
+        self._record_change(group)
 
-    def changes_since(self, version: int) -> LedSet:
+    def changes_since(self, version: int) -> LedGroupList:
         """Return the changes to the set of Raft groups that this node leads, for a peer that has `version` of the set.
         A peer with version 0 gets the whole set."""
-        if version < self._since:
-            return LedSet(self.version, dict(sorted(self.terms.items())))
-        changes = {group: self.terms.get(group, _LEFT) for group in sorted(self._changed_in)}
-        return LedSet(self.version, changes, self._since)
+        if version < self._oldest_delta_version:
+            return LedGroupList(self.version, dict(sorted(self.terms.items())))
+        changes = {group: self.terms.get(group, _LEFT) for group in sorted(self._change_version_by_group)}
+        return LedGroupList(self.version, changes, self._oldest_delta_version)
 
     def note_acknowledged(self, version: int) -> None:
         """Forget the changes up to `version`, which the peer has acknowledged."""
-        if version > self._since:
-            self._since = version
-            self._changed_in = {group: last for group, last in self._changed_in.items() if last > version}
+        if version > self._oldest_delta_version:
+            self._oldest_delta_version = version
+            self._change_version_by_group = {
+                group: last for group, last in self._change_version_by_group.items() if last > version
+            }
 
-    def _change(self, group: GroupId) -> None:
+    def _record_change(self, group: GroupId) -> None:
         self.version += 1
-        self._changed_in[group] = self.version
-        if len(self._changed_in) > len(self.terms) + _REMEMBERED:  # the peer is down while topics change
-            self._since = self.version
-            self._changed_in = {}
+        self._change_version_by_group[group] = self.version
+        if len(self._change_version_by_group) > len(self.terms) + _REMEMBERED:  # the peer is down while topics change
+            self._oldest_delta_version = self.version
+            self._change_version_by_group = {}
 
 
-def differences(
-    led: LedSet, held: Mapping[GroupId, Term], held_version: int
+def gained_and_lost_leaderships(
+    led: LedGroupList, held: Mapping[GroupId, Term], held_version: int
 ) -> tuple[list[tuple[GroupId, Term]], list[GroupId]] | None:
     """Return the leaderships that a peer has gained, as (group, term) pairs, and the Raft groups whose leadership it
     has lost.

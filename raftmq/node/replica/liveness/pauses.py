@@ -27,12 +27,12 @@ class Pauses:
     def __init__(self, interval_ms: int) -> None:
         self._interval_ms = interval_ms
         self._pauses: deque[Pause] = deque(maxlen=PAUSES_KEPT)
-        self._ticked: Tick | None = None
+        self._last_timer_at: Tick | None = None
 
     def ends_long_pause(self, now: Tick) -> bool:
         """Record that the node runs a timer, and return whether it has run none for `LONG_INTERVALS`."""
-        before = self._ticked
-        self._ticked = now
+        before = self._last_timer_at
+        self._last_timer_at = now
         return before is not None and now - before > LONG_INTERVALS * self._interval_ms
 
     def detect(self, delay_ms: int, expected_ms: int, now: Tick) -> Pause | None:
@@ -47,7 +47,7 @@ class Pauses:
     def total_ms(self, since: Tick) -> int:
         return sum(min(pause.length_ms, pause.end - since) for pause in self._pauses if pause.end > since)
 
-    def subtract_from(self, contact: Tick) -> Tick:
+    def unshifted_contact_time(self, contact: Tick) -> Tick:
         """Return the time `contact`, less this node's pauses since a peer was last heard while it ran.
 
         A pause moves contacts forward, and what arrives during it is read only after it. Delays that were expected are

@@ -22,15 +22,15 @@ class EarlyMessages:
     """
 
     def __init__(self) -> None:
-        self._newest = CONTROLLER_GROUP
+        self._newest_created_group = CONTROLLER_GROUP
         self._by_group: dict[GroupId, list[Message]] = {}
-        self._old: list[GroupId] = []
+        self._groups_due_to_expire: list[GroupId] = []
         """Groups that already had buffered messages at the last heartbeat."""
 
     def keep(self, group_id: GroupId, message: Message) -> None:
         """Buffer a Raft message for which this node has no replica, if it may be for a Raft group that is about to be
         created."""
-        if group_id <= self._newest or message.term > 1:
+        if group_id <= self._newest_created_group or message.term > 1:
             return
         if group_id in self._by_group or len(self._by_group) < GROUPS_MAX:
             kept = self._by_group.setdefault(group_id, [])
@@ -39,14 +39,14 @@ class EarlyMessages:
 
     def take(self, group_id: GroupId) -> list[Message]:
         """Remove and return the messages for a replica that was just created, in order."""
-        self._newest = max(self._newest, group_id)
+        self._newest_created_group = max(self._newest_created_group, group_id)
         return self._by_group.pop(group_id, [])
 
     def expire(self) -> None:
         """Drop old messages. Call this at every heartbeat, so that nothing is kept for more than two intervals."""
-        for group_id in self._old:
+        for group_id in self._groups_due_to_expire:
             self._by_group.pop(group_id, None)
-        self._old = list(self._by_group)
+        self._groups_due_to_expire = list(self._by_group)
 
     def clear(self) -> None:
         """Drop all messages, because a peer process has ended and its messages no longer count."""

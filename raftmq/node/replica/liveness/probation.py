@@ -34,7 +34,7 @@ distance nor a load that all nodes share counts."""
 
 
 @dataclass(slots=True)
-class _History:
+class _LapseHistory:
     excused_until: Tick = NEVER
     lapsed_at: Tick = NEVER
     has_returned: bool = True
@@ -57,7 +57,7 @@ class Probation:
         self._heartbeats = heartbeats
         self._lag_max = lag_max
         self._on_change = on_change
-        self._histories: defaultdict[NodeId, _History] = defaultdict(_History)
+        self._histories: defaultdict[NodeId, _LapseHistory] = defaultdict(_LapseHistory)
         self._is_review_due = False
 
     def note_behind(self, node: NodeId, now: Tick) -> None:
@@ -83,10 +83,10 @@ class Probation:
             history.delayed_since = NEVER
             self._count_lapse(history, now)
 
-    def note_process(self, node: NodeId, now: Tick) -> None:
+    def note_new_process(self, node: NodeId, now: Tick) -> None:
         """Record that a process of `node` was heard for the first time. A restart clears the node's history."""
         is_restart = node in self._histories
-        self._histories[node] = _History(Tick(now + RESTART_LAGS * self._lag_max) if is_restart else NEVER)
+        self._histories[node] = _LapseHistory(Tick(now + RESTART_LAGS * self._lag_max) if is_restart else NEVER)
 
     def review(self, silent: Collection[NodeId], now: Tick) -> bool:
         """Begin and end the probations that are due, and return whether all in-sync sets must be checked again.
@@ -109,7 +109,7 @@ class Probation:
         self.left_out.update(due, silent)
         return bool(changed or readmitted)
 
-    def forget_removed(self) -> None:
+    def forget_removed_nodes(self) -> None:
         for node in self._histories.keys() - self._heartbeats.nodes:
             del self._histories[node]
 
@@ -117,7 +117,7 @@ class Probation:
         least = max(STARVED_LAGS * self._lag_max, STARVED_RATIO * self._heartbeats.lateness)
         return self._heartbeats.peer(node).lateness >= least
 
-    def _count_lapse(self, history: _History, now: Tick) -> None:
+    def _count_lapse(self, history: _LapseHistory, now: Tick) -> None:
         since_last = now - history.lapsed_at
         if now < history.excused_until or since_last < self._lag_max:
             return  # waits that overlap are one stall
@@ -125,6 +125,6 @@ class Probation:
         if since_last <= MEMORY_LAGS * self._lag_max or history.probation_until > now:
             self._restart_probation(history, now)
 
-    def _restart_probation(self, history: _History, now: Tick) -> None:
+    def _restart_probation(self, history: _LapseHistory, now: Tick) -> None:
         history.probation_until = Tick(now + STEADY_LAGS * self._lag_max)
         self._is_review_due = True

@@ -25,15 +25,17 @@ class ReplicaTimers:
 
     Resting delays no decision. A node that every check finds recently heard cannot be the cause of an election. Once it
     has been silent for too long, all groups that rest on it are back in the heap before the first of their timers
-    expires. What a node's heartbeats prove for a group can also change through their content, which ``on_less_contact``
-    reports, or through an input to the group, which is followed by ``reschedule``. Nor does resting bring a decision
-    forward: a group records its last contact with the node while that contact still counts.
+    expires. What a node's heartbeats prove for a group can also change through their content, which
+    ``set_contact_loss_listener`` reports, or through an input to the group, which is followed by ``reschedule``. Nor
+    does resting bring a decision forward: a group records its last contact with the node while that contact still
+    counts.
 
     A process that was paused has not yet read what its peers sent meanwhile. It reads before it ticks, because
     otherwise all leaders would seem silent and all followers gone.
 
-    ``_scheduled`` identifies the valid heap entry of each group; superseded entries are skipped. `touch` is called for
-    groups that have work. Without `adaptive_timeout`, timeouts are those of a cluster in which no node is late.
+    ``_deadline_by_group`` identifies the valid heap entry of each group; superseded entries are skipped. `touch` is
+    called for groups that have work. Without `adaptive_timeout`, timeouts are those of a cluster in which no node is
+    late.
     """
 
     def __init__(
@@ -45,21 +47,21 @@ class ReplicaTimers:
         config: RaftConfig,
         adaptive_timeout: AdaptiveTimeout | None = None,
     ) -> None:
-        self._hosted = hosted
+        self._hosted_replicas = hosted
         self._heartbeats = heartbeats
         self._clock = clock
-        self._touch = touch
-        self._interval = config.heartbeat_interval
+        self._mark_dirty = touch
+        self._heartbeat_interval = config.heartbeat_interval
         self._adaptive_timeout = adaptive_timeout or AdaptiveTimeout(config, heartbeats)
         self._adaptive_timeout.pauses.ends_long_pause(clock.tick())  # loading the replicas can be one
-        self._listens_until: Tick | None = None
+        self._suspended_until: Tick | None = None
         """After a pause, timers are suspended until this time. It is None otherwise."""
         self._heap: list[tuple[Tick, GroupId]] = []
-        self._scheduled: dict[GroupId, Tick] = {}
-        self._resting: dict[NodeId, set[GroupId]] = {}
+        self._deadline_by_group: dict[GroupId, Tick] = {}
+        self._idle_groups_by_node: dict[NodeId, set[GroupId]] = {}
         """The groups with suspended timers, by the node that they rely on. It may still contain groups that were
         scheduled since."""
-        heartbeats.on_less_contact(self.wake)
+        heartbeats.set_contact_loss_listener(self.wake)
 
     def reschedule(self, replica: Replica) -> None:
         """Update the timer of a replica whose deadline may have changed.
@@ -68,32 +70,32 @@ class ReplicaTimers:
         again when it fires early. The caller must call ``forget`` when the leader changes.
         """
         group_id = replica.id
-        if replica.leadership is None and group_id in self._scheduled and replica.node.leader is not None:
+        if replica.leadership is None and group_id in self._deadline_by_group and replica.node.leader is not None:
             return
         wanted = replica.deadline()
-        if wanted != self._scheduled.get(group_id):
+        if wanted != self._deadline_by_group.get(group_id):
             if wanted is None:
-                del self._scheduled[group_id]
+                del self._deadline_by_group[group_id]
             else:
-                self._scheduled[group_id] = wanted
+                self._deadline_by_group[group_id] = wanted
                 heappush(self._heap, (wanted, group_id))
 
     def forget(self, group_id: GroupId) -> None:
         """Cancel the timer of a Raft group."""
-        self._scheduled.pop(group_id, None)
-        if group_id not in self._hosted:
-            for resting in self._resting.values():
+        self._deadline_by_group.pop(group_id, None)
+        if group_id not in self._hosted_replicas:
+            for resting in self._idle_groups_by_node.values():
                 resting.discard(group_id)
 
-    def nearest(self, otherwise: Tick) -> Tick:
+    def earliest_deadline(self, otherwise: Tick) -> Tick:
         """Return the earliest deadline, or `otherwise` if that is earlier. A busy Raft group moves its deadline with
         every entry, so superseded deadlines are dropped to avoid needless wake-ups.
         """
         heap = self._heap
         while heap:
             at, group_id = heap[0]
-            if self._scheduled.get(group_id) == at and group_id in self._hosted:
-                return at if at < otherwise and self._listens_until is None else otherwise
+            if self._deadline_by_group.get(group_id) == at and group_id in self._hosted_replicas:
+                return at if at < otherwise and self._suspended_until is None else otherwise
             heappop(heap)
         return otherwise
 
@@ -102,42 +104,42 @@ class ReplicaTimers:
         interval.
         """
         was_paused = self._adaptive_timeout.pauses.ends_long_pause(now)
-        if self._listens_until is not None:  # not twice in a row: an always late machine must still hold elections
-            if now < self._listens_until:
+        if self._suspended_until is not None:  # not twice in a row: an always late machine must still hold elections
+            if now < self._suspended_until:
                 return
-            self._listens_until = None
+            self._suspended_until = None
         elif was_paused:
-            self._listens_until = Tick(now + self._interval)
+            self._suspended_until = Tick(now + self._heartbeat_interval)
             return
         since = self._contact_cutoff(now)
         for group in self._due(now):
             if group.tick(now):
-                self._touch(group.id)
+                self._mark_dirty(group.id)
             elif not self._can_stay_idle(group, since):
                 self.reschedule(group)
 
     def wake(self, node: NodeId, groups: Collection[GroupId] | None = None) -> None:
         """Restart the timers of the idle Raft groups that rely on heartbeats from `node`, or only of those in `groups`
         if given."""
-        resting = self._resting.pop(node, set())
+        resting = self._idle_groups_by_node.pop(node, set())
         if groups is not None:
-            self._resting[node] = resting
+            self._idle_groups_by_node[node] = resting
             resting = resting.intersection(groups)
-            self._resting[node] -= resting
+            self._idle_groups_by_node[node] -= resting
         for group_id in sorted(resting):
-            group = self._hosted.get(group_id)
-            if group is not None and group_id not in self._scheduled:
-                if self._listens_until is None and group.tick(self._clock.tick()):
-                    self._touch(group_id)
+            group = self._hosted_replicas.get(group_id)
+            if group is not None and group_id not in self._deadline_by_group:
+                if self._suspended_until is None and group.tick(self._clock.tick()):
+                    self._mark_dirty(group_id)
                 else:
                     self.reschedule(group)
 
-    def wake_silent(self, now: Tick) -> None:
+    def wake_groups_of_silent_nodes(self, now: Tick) -> None:
         """Restart the timers of the idle Raft groups that rely on a node which has been silent for too long. Call this
         at every heartbeat."""
         since = self._contact_cutoff(now)
-        for node in sorted(self._resting):
-            if not self._heartbeats.is_steady(node, since):
+        for node in sorted(self._idle_groups_by_node):
+            if not self._heartbeats.has_contact_since(node, since):
                 self.wake(node)
 
     def _contact_cutoff(self, now: Tick) -> Tick:
@@ -147,14 +149,14 @@ class ReplicaTimers:
         The allowed silence plus one heartbeat interval must be less than the shortest current election timeout of any
         group.
         """
-        return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
+        return Tick(now - self._adaptive_timeout.shortest + 2 * self._heartbeat_interval)
 
     def _can_stay_idle(self, replica: Replica, since: Tick) -> bool:
         nodes = {member.node for member in replica.idle_while_alive(since)}
-        if not nodes or not all(self._heartbeats.is_steady(node, since) for node in nodes):
+        if not nodes or not all(self._heartbeats.has_contact_since(node, since) for node in nodes):
             return False
         for node in nodes:
-            self._resting.setdefault(node, set()).add(replica.id)
+            self._idle_groups_by_node.setdefault(node, set()).add(replica.id)
         return True
 
     def _due(self, now: Tick) -> list[Replica]:
@@ -162,7 +164,7 @@ class ReplicaTimers:
         replicas: list[Replica] = []
         while self._heap and self._heap[0][0] <= now:
             at, group_id = heappop(self._heap)
-            if self._scheduled.get(group_id) == at and group_id in self._hosted:
-                del self._scheduled[group_id]
-                replicas.append(self._hosted[group_id])
+            if self._deadline_by_group.get(group_id) == at and group_id in self._hosted_replicas:
+                del self._deadline_by_group[group_id]
+                replicas.append(self._hosted_replicas[group_id])
         return replicas

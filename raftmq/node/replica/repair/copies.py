@@ -1,5 +1,5 @@
 """Fetches copies of damaged entries from memory, from other nodes and from the object store, and serves those of this
-node. A copy is never trusted: ``Remains.add_copies`` accepts only what provably belongs to the log."""
+node. A copy is never trusted: ``SalvagedSegment.add_copies`` accepts only what provably belongs to the log."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.tiers.remote_log import RemoteLog
 from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.segments.rewriter import Rewriter
-from raftmq.node.storage.segments.salvage import Remains
+from raftmq.node.storage.segments.salvage import SalvagedSegment
 from raftmq.node.storage.segments.store import SegmentedStore
 
 FETCH_COPIES = PeerMethod("raftmq.repair/FetchCopies", repair_pb2.FetchCopiesRequest, repair_pb2.FetchCopiesResponse)
@@ -59,7 +59,7 @@ class Search:
     """The terms that other replicas know of the lost entries. Placeholders with other terms would not match theirs."""
 
 
-class _Part(NamedTuple):
+class _EntriesForPeer(NamedTuple):
     """What one read for another replica has found."""
 
     entries: list[LogEntry]
@@ -69,7 +69,7 @@ class _Part(NamedTuple):
     is_unreadable: bool = False
 
 
-class Copies:
+class EntryCopyExchange:
     """Both sides of the exchange of copies."""
 
     def __init__(
@@ -84,28 +84,28 @@ class Copies:
         self._store = store
         self._reader = reader
         self._forward = forward
-        self._remote = remote
-        self.peer_methods = FETCH_COPIES.handled_by(self._serve)
+        self._remote_log = remote
+        self.peer_methods = FETCH_COPIES.handled_by(self._serve_entries_to_peer)
 
-    async def complete(self, replica: Replica, remains: Remains, applied: LogIndex) -> Search:
+    async def fetch_missing_entries(self, replica: Replica, remains: SalvagedSegment, applied: LogIndex) -> Search:
         """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
         if remains.content.whole is None and self._may_become_readable(remains.generation):
             search.unreached.append(f"the disk of node {replica.me.node}, which reports read errors,")
         cached = [replica.entry(LogIndex(index)) for run in remains.missing_runs() for index in run]
-        remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, remains, search, 0))
+        remains.add_copies(list(filter(None, cached)), partial(_matches_local_log, replica, remains, search, 0))
         for node in self._other_nodes(replica):
             if not remains.missing_runs():
                 return search
             if self._replicas.silence_ms(node) < SILENT_MS:
                 with suppress(RaftmqError, CorruptEntry):  # An earlier release responds with Unimplemented.
-                    if await self._from_node(node, replica, remains, search, set_aside=False):
-                        await self._from_node(node, replica, remains, search, set_aside=True)
+                    if await self._fetch_from_node(node, replica, remains, search, set_aside=False):
+                        await self._fetch_from_node(node, replica, remains, search, set_aside=True)
                     search.asked.add(node)
                     continue
             search.unreached.append(f"node {node}")
         try:
-            await self._from_object_store(replica, remains, search)
+            await self._fetch_from_object_store(replica, remains, search)
         except RaftmqError:
             search.unreached.append("the object store")
         return search
@@ -120,8 +120,8 @@ class Copies:
             nodes.add(notice.leader)
         return sorted(nodes - {replica.me.node})
 
-    async def _from_node(
-        self, node: NodeId, replica: Replica, remains: Remains, search: Search, *, set_aside: bool
+    async def _fetch_from_node(
+        self, node: NodeId, replica: Replica, remains: SalvagedSegment, search: Search, *, set_aside: bool
     ) -> bool:
         """Add what one copy of the log on `node` has. Return whether that node also has one that it set aside."""
         has_set_aside = False
@@ -142,13 +142,15 @@ class Copies:
                 search.terms.update(response.terms)
                 search.log_start = max(search.log_start, response.log_start_offset)
             search.given_up.update(copy.index for copy in copies if copy.is_placeholder)
-            is_ours = partial(_is_ours, replica, remains, search, committed, lowest_term=remains.lowest_term(run))
+            is_ours = partial(
+                _matches_local_log, replica, remains, search, committed, lowest_term=remains.lowest_term(run)
+            )
             search.fetched_bytes += remains.add_copies(copies, is_ours)
             rejected = (copy.index for copy in copies if copy.index not in remains.entries and not copy.is_placeholder)
             search.is_undecided |= not all(_known_term(replica, remains, index) for index in rejected)
         return has_set_aside
 
-    async def _from_object_store(self, replica: Replica, remains: Remains, search: Search) -> None:
+    async def _fetch_from_object_store(self, replica: Replica, remains: SalvagedSegment, search: Search) -> None:
         if (manifest := replica.manifest) is None:
             return
         for run in remains.missing_runs():
@@ -157,11 +159,15 @@ class Copies:
             while (segments := list(islice(manifest.from_index(LogIndex(index)), 1))) and (
                 index := max(index, segments[0].first_index)
             ) < run.stop:
-                copies += await self._remote().entries(replica.id, segments, LogIndex(index))
+                copies += await self._remote_log().entries(replica.id, segments, LogIndex(index))
                 index = copies[-1].index + 1
-            search.fetched_bytes += remains.add_copies(copies, partial(_is_ours, replica, remains, search, index - 1))
+            search.fetched_bytes += remains.add_copies(
+                copies, partial(_matches_local_log, replica, remains, search, index - 1)
+            )
 
-    async def _serve(self, request: repair_pb2.FetchCopiesRequest, _timeout_ms: int) -> repair_pb2.FetchCopiesResponse:
+    async def _serve_entries_to_peer(
+        self, request: repair_pb2.FetchCopiesRequest, _timeout_ms: int
+    ) -> repair_pb2.FetchCopiesResponse:
         """Read the entries from disk, even if the replica is halted or its own file is damaged.
 
         Raises NotReady if the disk refuses to read them, because an empty response would say that they are lost here.
@@ -189,7 +195,7 @@ class Copies:
         work = partial(self._read, generation, range(first, end)[:PART_ENTRIES], stored_until)
         part = await self._reader.read(lambda _: work(), generation, "a copy")
         if part.damage is not None and not request.set_aside:
-            self._replicas.damage.in_file(replica.id, part.damage)
+            self._replicas.damage.note_file_damage(replica.id, part.damage)
         if part.is_unreadable and not part.entries and self._may_become_readable(generation):
             raise NotReady("the disk of this node reports read errors")
         response.next_index = part.next_index or request.next_index
@@ -202,7 +208,7 @@ class Copies:
                     response.terms[index] = term
         return response
 
-    def _read(self, generation: Generation, wanted: range, stored_until: int) -> _Part:
+    def _read(self, generation: Generation, wanted: range, stored_until: int) -> _EntriesForPeer:
         """Return the intact entries among the first of `wanted`. The log is known to reach `stored_until`."""
         first = LogIndex(wanted.start)
         is_unreadable = False
@@ -210,17 +216,17 @@ class Copies:
             try:
                 entries = self._store.read_entries(generation, first, LogIndex(last), PART_BYTES)
             except SegmentDamaged as damage:
-                if (remains := Rewriter(self._store).examine(generation, damage.number)) is not None:
+                if (remains := Rewriter(self._store).salvage_file(generation, damage.number)) is not None:
                     entries, next_index = _intact_entries(remains, range(first, min(wanted.stop, damage.next_index)))
-                    return _Part(entries, next_index, damage, is_unreadable=remains.content.whole is None)
+                    return _EntriesForPeer(entries, next_index, damage, is_unreadable=remains.content.whole is None)
             except StorageError as error:
                 is_unreadable = is_io_error(error)
             else:
-                return _Part(entries, entries[-1].index + 1)
-        return _Part([], first + 1 if first <= stored_until else 0, is_unreadable=is_unreadable)
+                return _EntriesForPeer(entries, entries[-1].index + 1)
+        return _EntriesForPeer([], first + 1 if first <= stored_until else 0, is_unreadable=is_unreadable)
 
 
-def _intact_entries(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:
+def _intact_entries(remains: SalvagedSegment, wanted: range) -> tuple[list[LogEntry], int]:
     entries = list[LogEntry]()
     room = PART_BYTES
     for entry in filter(None, map(remains.entries.get, wanted)):
@@ -235,8 +241,13 @@ def _committed_on_disk(replica: Replica) -> LogIndex:
     return max(replica.row.commit_index, min(replica.node.commit_index, replica.node.persisted_index))
 
 
-def _is_ours(
-    replica: Replica, remains: Remains, search: Search, committed_at_source: int, copy: LogEntry, lowest_term: int = 0
+def _matches_local_log(
+    replica: Replica,
+    remains: SalvagedSegment,
+    search: Search,
+    committed_at_source: int,
+    copy: LogEntry,
+    lowest_term: int = 0,
 ) -> bool:
     """Return whether `copy` is the entry that this replica has at its index, by Raft's log matching property.
 
@@ -248,7 +259,7 @@ def _is_ours(
     return lowest_term == copy.term == replica.newest_term or copy.index <= min(committed_at_source, search.committed)
 
 
-def _known_term(replica: Replica, remains: Remains, index: LogIndex) -> Term | None:
+def _known_term(replica: Replica, remains: SalvagedSegment, index: LogIndex) -> Term | None:
     return remains.segment.term_at(index) or _term_in_memory(replica, index)
 
 
@@ -257,7 +268,7 @@ def _term_in_memory(replica: Replica, index: LogIndex) -> Term | None:
     return replica.node.term_at(index) if is_stored else None
 
 
-def term_of_lost(replica: Replica, search: Search, lost: range, index: int) -> Term | None:
+def placeholder_term(replica: Replica, search: Search, lost: range, index: int) -> Term | None:
     """Return the term for the placeholder of one of the `lost` entries, or None if it has to be guessed."""
     if (term := _term_in_memory(replica, LogIndex(index))) is None and lost[-1] in search.terms:
         return Term(search.terms.get(index, 0)) or None

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.placeholders import placeholder
-from raftmq.node.io_interfaces import Anchor, SegmentDamaged, StoreReader
+from raftmq.node.io_interfaces import LogAnchor, SegmentDamaged, StoreReader
 from raftmq.node.replica.replica import Replica
 
 READ_ERRORS_S = 600.0
@@ -46,7 +46,7 @@ class DamagedFile:
         return bool(self.failures and self.offsets and not self.obstacle)
 
 
-class _Episode(NamedTuple):
+class _ReadErrorPeriod(NamedTuple):
     """The event loop's times of the first and the latest read error of a log."""
 
     first: float
@@ -59,11 +59,11 @@ class DamageLog:
     def __init__(self, replica_of: Callable[[GroupId], Replica | None]) -> None:
         self._replica_of = replica_of
         self._files: dict[tuple[Generation, int], DamagedFile] = {}
-        self._unlocated: dict[GroupId, tuple[Generation, str]] = {}
-        self._read_errors: dict[Generation, _Episode] = {}
+        self._unlocated_damage: dict[GroupId, tuple[Generation, str]] = {}
+        self._read_errors: dict[Generation, _ReadErrorPeriod] = {}
         self.on_found: Callable[[], None] = lambda: None
 
-    def in_file(self, group: GroupId, error: SegmentDamaged) -> DamagedFile:
+    def note_file_damage(self, group: GroupId, error: SegmentDamaged) -> DamagedFile:
         """Record damage in a segment file."""
         return self.add(DamagedFile(group, error.generation, error.number, str(error)))
 
@@ -84,13 +84,13 @@ class DamageLog:
         """
         episodes = {log: errors for log, errors in self._read_errors.items() if now - errors.latest < READ_ERRORS_S}
         first = episodes[generation].first if generation in episodes else now
-        episodes[generation] = _Episode(first, now)
+        episodes[generation] = _ReadErrorPeriod(first, now)
         self._read_errors = episodes
         return now - first < READ_ERRORS_S
 
     def scan_headers(self, store: StoreReader, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         """Like ``StoreReader.scan_headers``, but continue through the files that have stand-ins."""
-        last: Anchor | LogEntry = Anchor()
+        last: LogAnchor | LogEntry = LogAnchor()
         while True:
             try:
                 for entry in store.scan_headers(generation, first):
@@ -114,13 +114,13 @@ class DamageLog:
         This is ignored while the replica has a damaged segment file, which is the likelier cause. If it was not, the
         read fails again after the repair.
         """
-        if not self.files_of(replica) and self.unlocated_in(replica) is None:
-            self._unlocated[replica.id] = replica.row.generation, reason
+        if not self.files_of(replica) and self.unlocated_damage_of(replica) is None:
+            self._unlocated_damage[replica.id] = replica.row.generation, reason
             self.on_found()
 
-    def unlocated_in(self, replica: Replica) -> str | None:
+    def unlocated_damage_of(self, replica: Replica) -> str | None:
         """Return the replica's damage that cannot be repaired entry by entry, if it has any."""
-        generation, reason = self._unlocated.get(replica.id, (None, None))
+        generation, reason = self._unlocated_damage.get(replica.id, (None, None))
         return reason if generation == replica.row.generation else None
 
     def files_of(self, replica: Replica) -> list[DamagedFile]:
@@ -133,10 +133,10 @@ class DamageLog:
 
     def replicas(self) -> list[Replica]:
         """Return the replicas that are known to be damaged, and forget the unlocated damage of those that are gone."""
-        for group in list(self._unlocated):
-            if (replica := self._replica_of(group)) is None or self.unlocated_in(replica) is None:
-                del self._unlocated[group]
-        groups = {*self._unlocated, *(file.group for file in self._files.values() if self.holder(file))}
+        for group in list(self._unlocated_damage):
+            if (replica := self._replica_of(group)) is None or self.unlocated_damage_of(replica) is None:
+                del self._unlocated_damage[group]
+        groups = {*self._unlocated_damage, *(file.group for file in self._files.values() if self.holder(file))}
         return list(filter(None, map(self._replica_of, sorted(groups))))
 
     def holder(self, file: DamagedFile) -> Replica | None:

@@ -23,14 +23,14 @@ from raftmq.core.metadata.feature_gates import PLACEHOLDERS
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.lost_entries import MissingRun, Prospect, permission_to_replace, recovery_prospect
+from raftmq.core.records.lost_entries import MissingRun, RecoveryProspect, recovery_prospect, replacement_reason
 from raftmq.core.records.placeholders import placeholder
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import DataLoss, NotReady, RaftmqError
-from raftmq.node.io_interfaces import Anchor, DiskLevel, StorageExhausted, StorageStalled
+from raftmq.node.io_interfaces import DiskSpaceLevel, LogAnchor, StorageExhausted, StorageStalled
 from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.repair.copies import Copies, Search, term_of_lost
+from raftmq.node.replica.repair.copies import EntryCopyExchange, Search, placeholder_term
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -39,20 +39,20 @@ from raftmq.node.replica.status import ReplicaStatus
 from raftmq.node.replica.stored_state import take_state_ops
 from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.rewriter import ReplacementUnreadable, Rewriter
-from raftmq.node.storage.segments.salvage import Remains
+from raftmq.node.storage.segments.salvage import SalvagedSegment
 from raftmq.node.storage.segments.store import SegmentedStore
 
 T = TypeVar("T")
 
 _OBSTACLES = {
-    Prospect.UNREACHED: "{sources} may have a copy, but cannot send it now",
-    Prospect.UNDECIDED: "another replica has entries there, which may belong to another history of the log",
-    Prospect.TRIMMED_ELSEWHERE: "the other replicas have already removed them from their logs",
-    Prospect.UNAPPLIED: (
+    RecoveryProspect.UNREACHED: "{sources} may have a copy, but cannot send it now",
+    RecoveryProspect.UNDECIDED: "another replica has entries there, which may belong to another history of the log",
+    RecoveryProspect.TRIMMED_ELSEWHERE: "the other replicas have already removed them from their logs",
+    RecoveryProspect.UNAPPLIED: (
         "no replica has a copy, and this one cannot continue without them. Unless it can be rebuilt, put the segment "
         "file back, or use 'raftmq cluster restore-lost' with a backup"
     ),
-    Prospect.LOST: "",
+    RecoveryProspect.LOST: "",
 }
 
 _log = structlog.get_logger(__name__)
@@ -66,16 +66,16 @@ class FileRepair:
         replicas: ReplicaManager,
         store: SegmentedStore,
         reader: LogReader,
-        copies: Copies,
+        copies: EntryCopyExchange,
         cluster_version: Callable[[], int],
     ) -> None:
         self._replicas = replicas
         self._damage = replicas.damage
         self._reader = reader
-        self._copies = copies
+        self._copy_exchange = copies
         self._rewriter = Rewriter(store)
         self._cluster_version = cluster_version
-        self._turn = asyncio.Lock()
+        self._attempt_lock = asyncio.Lock()
         self.repaired_files = self.fetched_bytes = 0
 
     async def attempt(self, file: DamagedFile, give_up: range = range(0), offered: Sequence[LogEntry] = ()) -> int:
@@ -84,7 +84,7 @@ class FileRepair:
         Replace the records within `give_up` that every replica has lost with placeholders, or those that the hash chain
         proves to be among `offered` with these copies. Return their number.
         """
-        async with self._turn:
+        async with self._attempt_lock:
             try:
                 return await self._attempt(file, give_up, offered)
             except RaftmqError as error:
@@ -99,23 +99,25 @@ class FileRepair:
         replica = self._damage.holder(file)
         remains = None
         if replica is not None:
-            remains = await self._on_thread(file, partial(self._rewriter.examine, file.generation, file.number))
+            remains = await self._run_on_reader_thread(
+                file, partial(self._rewriter.salvage_file, file.generation, file.number)
+            )
         if replica is None or remains is None or remains.is_intact:
             self._damage.remove(file)
             return 0
         if not file.failures:
             _log.error("stored records are damaged", group=file.group, error=file.reason)
-        machine = await self._machine(file, replica)
-        lacked = _missing_records(remains)
+        machine = await self._state_machine_of(file, replica)
+        lacked = _count_missing_records(remains)
         remains.add_copies(offered, is_ours=lambda _: False)  # A backup may be of another log with the same terms.
-        restored = lacked - _missing_records(remains)
-        search = await self._copies.complete(replica, remains, machine.applied_index)
+        restored = lacked - _count_missing_records(remains)
+        search = await self._copy_exchange.fetch_missing_entries(replica, remains, machine.applied_index)
         self.fetched_bytes += search.fetched_bytes
         if remains.entries:  # The file is split first, and each missing run gets its own attempt.
             if await self._replace(file, remains):
                 _log.info("damaged records were repaired", group=file.group, first=remains.segment.first_index)
             return restored
-        given_up = await self._without_copies(file, replica, machine, remains, search, give_up)
+        given_up = await self._handle_file_without_copies(file, replica, machine, remains, search, give_up)
         if remains.entries:
             await self._replace(file, remains)
             if given_up:
@@ -124,12 +126,12 @@ class FileRepair:
                 _log.warning("lost entries were replaced", group=file.group, first=remains.segment.first_index)
         return len(given_up)
 
-    async def _without_copies(
+    async def _handle_file_without_copies(
         self,
         file: DamagedFile,
         replica: Replica,
         machine: StateMachine,
-        remains: Remains,
+        remains: SalvagedSegment,
         search: Search,
         give_up: range,
     ) -> range:
@@ -139,12 +141,12 @@ class FileRepair:
         held = remains.offsets(run.indexes)
         version = machine.image.cluster_version if isinstance(machine, MetadataMachine) else self._cluster_version()
         has_placeholders = version >= PLACEHOLDERS
-        applied = Anchor(offset=machine.next_offset, log_tick=machine.log_tick, wall_ms=machine.wall_ms)
-        term_at = partial(term_of_lost, replica, search, run.indexes)
+        applied = LogAnchor(offset=machine.next_offset, log_tick=machine.log_tick, wall_ms=machine.wall_ms)
+        term_at = partial(placeholder_term, replica, search, run.indexes)
         placeholders = partial(remains.placeholders, run.indexes, applied, term_at)
         is_next = remains.before is not None  # Otherwise the file before it goes first.
-        if permission_to_replace(run, give_up) and has_placeholders and is_next:
-            await self._store_state(replica)
+        if replacement_reason(run, give_up) and has_placeholders and is_next:
+            await self._persist_replica_state(replica)
             remains.entries.update((entry.index, entry) for entry in placeholders())
             assert not remains.missing_runs()
             return run.readable
@@ -159,7 +161,7 @@ class FileRepair:
         file.needs_rebuild = cannot_open or (run.is_trimmed_elsewhere and replica.is_compacted)
         return range(0)
 
-    async def _machine(self, file: DamagedFile, replica: Replica) -> StateMachine:
+    async def _state_machine_of(self, file: DamagedFile, replica: Replica) -> StateMachine:
         """Return the replica's state. That of a halted replica is on disk."""
         if not replica.status.is_halted:
             return replica.machine
@@ -167,17 +169,17 @@ class FileRepair:
         load = partial(load_machine, self._replicas.create_machine, row)
         return await self._reader.read(load, file.generation, "the state machine's state")
 
-    async def _store_state(self, replica: Replica) -> None:
+    async def _persist_replica_state(self, replica: Replica) -> None:
         """Wait until the replica's state is durable, so that no start will apply a placeholder."""
         if replica.status.is_running and self._replicas.group(replica.id) is replica:
             self._replicas.write(take_state_ops(replica.machine, replica.generation))
         await wait_until_durable(self._replicas)
 
-    async def _replace(self, file: DamagedFile, remains: Remains) -> bool:
+    async def _replace(self, file: DamagedFile, remains: SalvagedSegment) -> bool:
         """Write what `remains` has in the place of `file`, and return whether nothing is missing any more."""
-        if self._replicas.heartbeats.disk is DiskLevel.FULL:
+        if self._replicas.heartbeats.disk is DiskSpaceLevel.FULL:
             raise NotReady("the disk is too full")
-        kept = await self._on_thread(file, partial(_run, self._rewriter, remains))
+        kept = await self._run_on_reader_thread(file, partial(_replace_file, self._rewriter, remains))
         if isinstance(kept, NotReady):
             raise kept
         self._damage.remove(file)
@@ -187,7 +189,7 @@ class FileRepair:
             self.repaired_files += 1
         return not kept
 
-    async def _on_thread(self, file: DamagedFile, work: Callable[[], T]) -> T:
+    async def _run_on_reader_thread(self, file: DamagedFile, work: Callable[[], T]) -> T:
         return await self._reader.read(lambda _: work(), file.generation, "a damaged segment file")
 
 
@@ -198,7 +200,7 @@ async def wait_until_durable(replicas: ReplicaManager) -> None:
     await done
 
 
-def _run(rewriter: Rewriter, remains: Remains) -> list[Segment] | NotReady:
+def _replace_file(rewriter: Rewriter, remains: SalvagedSegment) -> list[Segment] | NotReady:
     """Return the segments that are still missing, or why the file was not replaced."""
     steps = rewriter.replace(remains)
     try:
@@ -223,11 +225,11 @@ def _merge_placeholder_offsets(placeholders: list[LogEntry], offsets: range) -> 
     ]
 
 
-def _missing_records(remains: Remains) -> int:
+def _count_missing_records(remains: SalvagedSegment) -> int:
     return sum(len(remains.offsets(run)) for run in remains.missing_runs())
 
 
-def _missing_run(remains: Remains, machine: StateMachine, search: Search) -> MissingRun:
+def _missing_run(remains: SalvagedSegment, machine: StateMachine, search: Search) -> MissingRun:
     (indexes,) = remains.missing_runs()
     held = remains.offsets(indexes)
     return MissingRun(

@@ -69,7 +69,7 @@ class RepairingReader:
         if isinstance(cause, SegmentDamaged):
             for replica in self._replicas.groups.values():
                 if replica.row.generation == cause.generation:
-                    return self._replicas.damage.in_file(replica.id, cause)
+                    return self._replicas.damage.note_file_damage(replica.id, cause)
         return None
 
 

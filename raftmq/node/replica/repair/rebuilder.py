@@ -43,7 +43,7 @@ from raftmq.node.replica.stored_metadata import rebuilt_row
 NEEDS_MOVE = "the partition's only other replica is no majority. Replace this one with 'raftmq cluster move-replica'"
 
 
-class Consent(NamedTuple):
+class RebuildConsent(NamedTuple):
     """A leader's permission for one replica to start again empty."""
 
     term: Term
@@ -51,7 +51,7 @@ class Consent(NamedTuple):
     """The size of the leader's replica, which the new one will have too."""
 
 
-class _Host(ReplicaHost, Protocol):
+class _RebuildHost(ReplicaHost, Protocol):
     damage: DamageLog
     events: ReplicaEvents
 
@@ -61,12 +61,12 @@ class _Host(ReplicaHost, Protocol):
 class ReplicaRebuilder:
     """Gives a leader's consent, and acts on that of other leaders."""
 
-    def __init__(self, host: _Host) -> None:
+    def __init__(self, host: _RebuildHost) -> None:
         self._host = host
-        self._started_over: dict[GroupId, int] = {}
+        self._expected_rebuild_sizes: dict[GroupId, int] = {}
         """The size that each replica which this process has emptied was expected to reach."""
 
-    def allow_rebuild(self, group: GroupId, applicant: ReplicaId, term: Term, now: Tick) -> Consent:
+    def allow_rebuild(self, group: GroupId, applicant: ReplicaId, term: Term, now: Tick) -> RebuildConsent:
         """As the leader, allow `applicant`, which is in `term`, to start again empty. Raises NotLeader or
         PreconditionFailed."""
         replica = self._host.group(group)
@@ -87,19 +87,19 @@ class ReplicaRebuilder:
                 NEEDS_MOVE if is_pair else "the other replicas that are in sync are not a majority"
             )
         leadership.rebuilding.add(applicant)
-        return Consent(leadership.term, replica.stored_bytes)
+        return RebuildConsent(leadership.term, replica.stored_bytes)
 
     def may_start_over(self, replica: Replica) -> bool:
         """Return whether the replica should ask for consent at all."""
-        return replica.id not in self._started_over and replica.status is not ReplicaStatus.HALTED
+        return replica.id not in self._expected_rebuild_sizes and replica.status is not ReplicaStatus.HALTED
 
-    def start_over(self, replica: Replica, reason: str, consent: Consent, spare_bytes: int) -> None:
+    def start_over(self, replica: Replica, reason: str, consent: RebuildConsent, spare_bytes: int) -> None:
         """Replace `replica` with an empty one. Raises PreconditionFailed if the consent is outdated, or if a second
         copy does not fit into `spare_bytes` beside the other rebuilds in progress."""
         is_current = self._host.group(replica.id) is replica and replica.generation == replica.row.generation
         if not is_current or not self.may_start_over(replica) or replica.newest_term > consent.term:
             raise PreconditionFailed("the replica or its leader has changed")
-        for group, size in self._started_over.items():
+        for group, size in self._expected_rebuild_sizes.items():
             if (other := self._host.group(group)) is not None and other.row.damaged is not None:
                 spare_bytes -= max(0, size - other.stored_bytes)
         if consent.stored_bytes > spare_bytes:
@@ -107,7 +107,7 @@ class ReplicaRebuilder:
                 f"a new copy needs {consent.stored_bytes / 1e6:,.0f} MB, but the disk can spare only "
                 f"{max(0, spare_bytes) / 1e6:,.0f} MB"
             )
-        self._started_over[replica.id] = consent.stored_bytes
+        self._expected_rebuild_sizes[replica.id] = consent.stored_bytes
         self._host.events.on_replica_started_over(replica.id, reason)
         row, ops = rebuilt_row(replica.row, self._host.new_generation())
         self._host.write(ops, must_sync=True)

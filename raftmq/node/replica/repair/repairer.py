@@ -16,10 +16,10 @@ from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Clock, Forward
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, Copies
+from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, EntryCopyExchange
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.repair.file_repair import FileRepair, wait_until_durable
-from raftmq.node.replica.repair.rebuilder import Consent
+from raftmq.node.replica.repair.rebuilder import RebuildConsent
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.status import ReplicaStatus
@@ -66,12 +66,12 @@ class Repairer:
         self._forward = forward
         self._clock = clock
         self._spare_bytes = spare_bytes
-        copies = Copies(replicas, store, reader, forward, remote_log)
+        copies = EntryCopyExchange(replicas, store, reader, forward, remote_log)
         self.files = FileRepair(replicas, store, reader, copies, cluster_version)
         self._damage_event = asyncio.Event()
         self._damage.on_found = self._damage_event.set
-        self._next_rebuild = 0.0
-        self._hand_overs: dict[GroupId, tuple[float, int]] = {}
+        self._next_rebuild_at = 0.0
+        self._leadership_transfer_backoff: dict[GroupId, tuple[float, int]] = {}
         """When each damaged replica may next give up its leadership, and how often it has done so."""
         self.obstacles: dict[GroupId, str] = {}
         """Why each replica that needs a rebuild is still waiting for it."""
@@ -79,7 +79,7 @@ class Repairer:
             copies.peer_methods,
             ASK_TO_REBUILD.handled_by(self._answer_rebuild_request),
             GIVE_UP_LOST.handled_by(self._abandon_locally),
-            OFFER_COPIES.handled_by(self._restore),
+            OFFER_COPIES.handled_by(self._restore_locally),
         )
 
     async def run(self) -> None:
@@ -88,10 +88,10 @@ class Repairer:
             self._damage_event.clear()
             due = [file for file in self._damage.files if file.due <= loop.time()]
             if due:
-                await self._attempt(max(due, key=lambda file: len(file.waiters)))
-            if loop.time() >= self._next_rebuild:
+                await self._attempt_file_repair(max(due, key=lambda file: len(file.waiters)))
+            if loop.time() >= self._next_rebuild_at:
                 await self._rebuild_all()
-                self._next_rebuild = loop.time() + REBUILD_RETRY_S
+                self._next_rebuild_at = loop.time() + REBUILD_RETRY_S
             if not due:
                 has_work = self._damage.files or self._damage.replicas() or self.obstacles
                 with suppress(TimeoutError):
@@ -100,7 +100,9 @@ class Repairer:
 
     # -- single files ------------------------------------------------------------------------------------------------
 
-    async def _attempt(self, file: DamagedFile, give_up: range = range(0), offered: Sequence[LogEntry] = ()) -> int:
+    async def _attempt_file_repair(
+        self, file: DamagedFile, give_up: range = range(0), offered: Sequence[LogEntry] = ()
+    ) -> int:
         settled = await self.files.attempt(file, give_up, offered)
         pause = min(RETRY_S * 2 ** min(file.failures, 16), RETRY_MAX_S if file.obstacle else LOST_RETRY_S)
         file.due = asyncio.get_running_loop().time() + pause
@@ -109,10 +111,10 @@ class Repairer:
         for waiter in waiters:
             waiter()
         if (file.stand_ins or file not in self._damage.files) and (replica := self._damage.holder(file)) is not None:
-            await self._resume(replica, file)
+            await self._resume_after_repair(replica, file)
         return settled
 
-    async def _resume(self, replica: Replica, file: DamagedFile) -> None:
+    async def _resume_after_repair(self, replica: Replica, file: DamagedFile) -> None:
         """Continue whatever `file` had stopped, now that it is repaired or has stand-ins."""
         if not replica.status.is_halted and file.stand_ins and file not in self._damage.files:
             replica.halt("it is opened again, without the stand-ins for its lost entries")
@@ -140,14 +142,16 @@ class Repairer:
         errors = list[RaftmqError]()
         for node in sorted(nodes):
             try:
-                restored.append((await OFFER_COPIES.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets)
+                restored.append(
+                    (await OFFER_COPIES.call(self._caller_for_node(node), request, GIVE_UP_TIMEOUT_MS)).offsets
+                )
             except RaftmqError as error:
                 errors.append(error)
         if errors and not restored:
             raise errors[0]
         return max(restored, default=0)
 
-    async def _restore(
+    async def _restore_locally(
         self, request: repair_pb2.OfferCopiesRequest, _timeout_ms: int
     ) -> repair_pb2.OfferCopiesResponse:
         try:
@@ -155,19 +159,21 @@ class Repairer:
         except CorruptEntry as error:
             raise InvalidArgument(f"a log entry is not valid: {error}", field="entries") from None
         restored = 0
-        for file in self._files_in_turn(request.group, max):  # The entries of each file prove those before them.
-            restored += await self._attempt(file, offered=offered)
+        for file in self._iterate_damaged_files(
+            request.group, max
+        ):  # The entries of each file prove those before them.
+            restored += await self._attempt_file_repair(file, offered=offered)
         await wait_until_durable(self._replicas)
         return repair_pb2.OfferCopiesResponse(offsets=restored)
 
-    def _files_in_turn(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
+    def _iterate_damaged_files(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
         """Yield each damaged file of a group once, including those into which an attempt splits one meanwhile."""
         tried: set[DamagedFile] = set()
         while files := [file for file in self._damage.files if file.group == group and file not in tried]:
             tried.add(file := first_of(files, key=lambda file: file.offsets.start))
             yield file
 
-    def _to(self, node: NodeId) -> Callable[..., Awaitable[bytes]]:
+    def _caller_for_node(self, node: NodeId) -> Callable[..., Awaitable[bytes]]:
         return self.peer_methods.call if node == self._replicas.me.node else partial(self._forward, node)
 
     async def abandon_lost_records(self, group: GroupId, nodes: Iterable[NodeId], offsets: range) -> int:
@@ -197,7 +203,7 @@ class Repairer:
 
     async def _abandon_on_node(self, node: NodeId, group: GroupId, offsets: range) -> int:
         request = repair_pb2.GiveUpLostRequest(group=group, first_offset=offsets.start, next_offset=offsets.stop)
-        return (await GIVE_UP_LOST.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets
+        return (await GIVE_UP_LOST.call(self._caller_for_node(node), request, GIVE_UP_TIMEOUT_MS)).offsets
 
     async def _abandon_locally(
         self, request: repair_pb2.GiveUpLostRequest, _timeout_ms: int
@@ -207,9 +213,9 @@ class Repairer:
         named = range(request.first_offset, request.next_offset)
         given_up = 0
         obstacle = ""
-        for file in self._files_in_turn(request.group, min):
-            given_up += await self._attempt(file, named)
-            if file in self._damage.files and _overlap(file.offsets, named):
+        for file in self._iterate_damaged_files(request.group, min):
+            given_up += await self._attempt_file_repair(file, named)
+            if file in self._damage.files and _ranges_overlap(file.offsets, named):
                 obstacle = obstacle or file.obstacle
         if obstacle and not given_up:
             raise PreconditionFailed(f"the records may not be lost: {obstacle}")
@@ -222,7 +228,7 @@ class Repairer:
         obstacles: dict[GroupId, str] = {}
         for replica in self._damage.replicas():
             files = [file for file in self._damage.files_of(replica) if file.needs_rebuild]
-            if reason := self._damage.unlocated_in(replica) or next((file.reason for file in files), ""):
+            if reason := self._damage.unlocated_damage_of(replica) or next((file.reason for file in files), ""):
                 try:
                     await self._rebuild(replica, reason, files)
                 except RaftmqError as error:
@@ -230,7 +236,9 @@ class Repairer:
                     if replica.id not in self.obstacles:
                         _log.error("a damaged replica waits for its rebuild", group=replica.id, reason=error.message)
         self.obstacles = obstacles
-        self._hand_overs = {group: last for group, last in self._hand_overs.items() if group in obstacles}
+        self._leadership_transfer_backoff = {
+            group: last for group, last in self._leadership_transfer_backoff.items() if group in obstacles
+        }
 
     async def _rebuild(self, replica: Replica, reason: str, files: list[DamagedFile]) -> None:
         """Start the replica again empty if its leader consents. Raises RaftmqError, which says why not."""
@@ -248,20 +256,23 @@ class Repairer:
             group=replica.id, node=replica.me.node, store=replica.me.store, term=replica.newest_term
         )
         response = await ASK_TO_REBUILD.call(partial(self._forward, notice.leader), request, CALL_TIMEOUT_MS)
-        consent = Consent(Term(response.term), response.stored_bytes)
+        consent = RebuildConsent(Term(response.term), response.stored_bytes)
         self._replicas.rebuilder.start_over(replica, reason, consent, self._spare_bytes())
 
     def _transfer_leadership(self, replica: Replica) -> None:
         """Transfer the leadership to the other replicas in turn, because they may be damaged too, and hand it back."""
         if replica.leadership is None:
             raise PreconditionFailed("it has only just been elected")
-        now, (due, turn) = asyncio.get_running_loop().time(), self._hand_overs.get(replica.id, (0.0, 0))
+        now, (due, turn) = (
+            asyncio.get_running_loop().time(),
+            self._leadership_transfer_backoff.get(replica.id, (0.0, 0)),
+        )
         others = sorted(set(replica.leadership.in_sync.caught_up(self._clock.tick())) - {replica.me})
         if not others:
             raise PreconditionFailed("no other replica is in sync")
         if now >= due:
             self._replicas.transfer(replica.id, others[turn % len(others)].node)
-            self._hand_overs[replica.id] = now + min(2**turn, HAND_OVER_MAX_S), turn + 1
+            self._leadership_transfer_backoff[replica.id] = now + min(2**turn, HAND_OVER_MAX_S), turn + 1
 
     async def _answer_rebuild_request(
         self, request: repair_pb2.AskToRebuildRequest, _timeout_ms: int
@@ -273,5 +284,5 @@ class Repairer:
         return repair_pb2.AskToRebuildResponse(term=consent.term, stored_bytes=consent.stored_bytes)
 
 
-def _overlap(first: range, other: range) -> bool:
+def _ranges_overlap(first: range, other: range) -> bool:
     return max(first.start, other.start) < min(first.stop, other.stop)

@@ -12,12 +12,12 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import StateMachine
-from raftmq.node.io_interfaces import Anchor, ReplicaRow, StorageError, Store
+from raftmq.node.io_interfaces import LogAnchor, ReplicaRow, StorageError, Store
 from raftmq.node.replica.state_loading import CreateMachine, load_machine
-from raftmq.node.replica.tiers.stored_segment import read_segment
+from raftmq.node.replica.tiers.stored_segment import read_segment_summary
 
 
-def known_end(
+def committed_end_offset(
     create_machine: CreateMachine[StateMachine], store: Store, row: ReplicaRow, generation: Generation
 ) -> Offset | None:
     """Return the offset up to which a damaged copy had committed records, or None if that cannot be read now."""
@@ -37,14 +37,14 @@ def set_aside_row(create_machine: CreateMachine[StateMachine], store: Store, row
     assert row.damaged is not None
     kept = replace(row, generation=row.damaged, damaged=None)
     machine = load_machine(create_machine, kept, store)
-    anchor = Anchor()
-    header = partial(_header, store, kept.generation)
+    anchor = LogAnchor()
+    header = partial(_try_read_header, store, kept.generation)
     first = header(bisect_left(range(machine.applied_index), True, lo=1, key=lambda index: bool(header(index))))
-    if first is None or (first.index > machine.raft_start and read_segment(store, kept.generation) is None):
+    if first is None or (first.index > machine.raft_start and read_segment_summary(store, kept.generation) is None):
         return None
     if first.index > 1:
         term = first.term - (first.kind is EntryKind.NOOP)
-        anchor = Anchor(Term(term), CHAIN_LOST, first.base_offset, first.log_tick, first.wall_ms)
+        anchor = LogAnchor(Term(term), CHAIN_LOST, first.base_offset, first.log_tick, first.wall_ms)
     memberships = [(LogIndex(0), row.memberships[0][1])]
     for entry in store.scan_headers(kept.generation, first.index):
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -60,7 +60,7 @@ def set_aside_row(create_machine: CreateMachine[StateMachine], store: Store, row
     )
 
 
-def _header(store: Store, generation: Generation, index: int) -> LogEntry | None:
+def _try_read_header(store: Store, generation: Generation, index: int) -> LogEntry | None:
     with suppress(StorageError):
         return next(store.scan_headers(generation, LogIndex(index)), None)
     return None

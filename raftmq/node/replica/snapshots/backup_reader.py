@@ -21,7 +21,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, NotReady, Overloaded, PreconditionFailed
 from raftmq.node.io_interfaces import (
-    Anchor,
+    LogAnchor,
     ReplicaRow,
     SnapshotEntries,
     SnapshotHead,
@@ -32,8 +32,8 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
-from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of, state_parts
-from raftmq.node.replica.tiers.remote_log import RemoteLog, no_remote_log
+from raftmq.node.replica.snapshots.transfer import LogReader, part_record_bytes, segment_parts, state_parts
+from raftmq.node.replica.tiers.remote_log import RemoteLog, raise_no_tiered_storage
 
 AT_ONCE = 4
 """Maximum number of concurrent state transfers, and of concurrent log reads. This is what one backup requests; further
@@ -52,7 +52,7 @@ class LogPart:
     start: LogIndex
 
 
-class LogCopies:
+class BackupReader:
     """Serves the state and log reads of backup clients."""
 
     def __init__(
@@ -60,16 +60,16 @@ class LogCopies:
         replicas: ReplicaManager,
         reader: LogReader,
         bytes_per_s: int,
-        remote: Callable[[], RemoteLog] = no_remote_log,
+        remote: Callable[[], RemoteLog] = raise_no_tiered_storage,
     ) -> None:
-        self._remote = remote
+        self._remote_log = remote
         self._replicas = replicas
         self._reader = reader
         self._bytes_per_s = bytes_per_s
         self._throttled_until = 0.0
         """The loop time until which the reads so far have used up the rate limit."""
         self._states = _ConcurrencyLimit("states")
-        self._logs = _ConcurrencyLimit("logs")
+        self._log_read_limit = _ConcurrencyLimit("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         """Yield a snapshot of the state machine, normally without its log, taken after entry `at_least` was applied.
@@ -82,7 +82,7 @@ class LogCopies:
         with self._states.hold_slot():
             replica, cut = await self._capture_with_retries(group_id, at_least)
             with replica.compaction_state.pause():
-                yield _with_evicted(replica, cut.head)
+                yield _head_with_evicted_log(replica, cut.head)
                 async with aclosing(state_parts(self._replicas, self._reader, replica, cut, PART_BYTES)) as state:
                     async for part in state:
                         yield part
@@ -98,7 +98,7 @@ class LogCopies:
     ) -> AsyncGenerator[SnapshotSegment | SnapshotEntries, None]:
         async with aclosing(segment_parts(self._reader, cut.generation, PART_BYTES)) as records:
             async for part in records:
-                await self._throttle(size_of(part))
+                await self._throttle(part_record_bytes(part))
                 yield part
         index = cut.head.raft_start
         last = cut.head.meta.index
@@ -115,16 +115,16 @@ class LogCopies:
         """Return committed entries from `first` to `last`: at least one, and further ones up to `max_bytes`.
 
         Raises NotReady if this replica does not know yet that `last` is committed, or its log changes during each read.
-        Also raises Overloaded, DataLoss, and the error of `expect_metadata_entry`.
+        Also raises Overloaded, DataLoss, and the error of `check_metadata_entry_retained`.
         """
-        with self._logs.hold_slot():
+        with self._log_read_limit.hold_slot():
             for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
                 replica = _require_replica(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
                     raise NotReady(
                         f"this replica has not yet persisted and applied entry {last} of Raft group {group_id}"
                     )
-                expect_metadata_entry(replica.row, first)
+                check_metadata_entry_retained(replica.row, first)
                 if first < replica.row.raft_start:
                     return await self._read_evicted(replica, first, last, max_bytes)
                 try:
@@ -146,7 +146,7 @@ class LogCopies:
             return LogPart(SnapshotEntries(()), replica.row.raft_start)
         entries = list[LogEntry]()
         size = 0
-        for entry in await self._remote().entries(replica.id, segments, first):
+        for entry in await self._remote_log().entries(replica.id, segments, first):
             if entry.index > last or (entries and size + entry.size > max_bytes):
                 break
             entries.append(entry)
@@ -186,22 +186,22 @@ class _ConcurrencyLimit:
 
     def __init__(self, what: str) -> None:
         self._what = what
-        self._taken = 0
+        self._slots_taken = 0
 
     @contextmanager
     def hold_slot(self) -> Iterator[None]:
-        if self._taken >= AT_ONCE:
+        if self._slots_taken >= AT_ONCE:
             raise Overloaded(
-                f"this node is already reading {self._taken} {self._what} for backups", retry_after_ms=RETRY_MS
+                f"this node is already reading {self._slots_taken} {self._what} for backups", retry_after_ms=RETRY_MS
             )
-        self._taken += 1
+        self._slots_taken += 1
         try:
             yield
         finally:
-            self._taken -= 1
+            self._slots_taken -= 1
 
 
-def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
+def check_metadata_entry_retained(row: ReplicaRow, index: LogIndex) -> None:
     """Raise PreconditionFailed if a backup requests an entry of the cluster metadata log that has already been deleted.
 
     Partitions answer such a read without entries. The backup command of releases before cluster version 13 expects the
@@ -215,14 +215,14 @@ def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
         )
 
 
-def _with_evicted(replica: Replica, head: SnapshotHead) -> SnapshotHead:
+def _head_with_evicted_log(replica: Replica, head: SnapshotHead) -> SnapshotHead:
     """Return the head of a snapshot that was just captured, with a log that begins at the first readable record."""
     log_start = replica.machine.log_start_offset
     if replica.manifest is None or log_start >= head.anchor.offset:
         return head
     first = replica.manifest.segment_containing(log_start)
     assert first is not None, "every readable record is on the disk or in the manifest"
-    anchor = Anchor(
+    anchor = LogAnchor(
         first.previous_term, first.previous_chain, first.first_offset, first.previous_log_tick, first.previous_wall_ms
     )
     return replace(head, raft_start=first.first_index, first_index=first.first_index, anchor=anchor)

@@ -92,5 +92,5 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
         b"" if segment is None else segment.encode(),
     )
     # The metadata has no stored rows before cluster version 13.
-    rows = replica.machine.all_rows() if isinstance(replica.machine, MetadataMachine) else replica.open_state()
+    rows = replica.machine.all_rows() if isinstance(replica.machine, MetadataMachine) else replica.open_state_rows()
     return OutgoingSnapshot(replica.generation, head, rows)

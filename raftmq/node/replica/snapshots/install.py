@@ -11,7 +11,7 @@ replica, or the old one with extra rows that the next start removes.
 
 Everything that arrives is verified: each entry by its own checksums and by the hash chain; the end by term, chain and
 offset; the compacted segment and the state by their digests and by the positions that they claim. An interrupted stream
-may resume from any other snapshot (but see ``continues``), because entries are the same everywhere. Only the state
+may resume from any other snapshot (but see ``is_resumed_by``), because entries are the same everywhere. Only the state
 is then discarded and sent again.
 """
 
@@ -25,14 +25,14 @@ from typing import Generic
 from raftmq.common.ids import Generation, LogIndex, Term
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
-from raftmq.core.records.compacted_segment import SegmentRow
-from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
+from raftmq.core.records.compacted_segment import SegmentSummary
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, is_chain_hash_valid
 from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import CorruptState, StateKind
 from raftmq.node.io_interfaces import (
     DropState,
+    PutCompacted,
     PutEntries,
-    PutHeld,
     PutState,
     ReplicaRow,
     SnapshotEnd,
@@ -70,11 +70,11 @@ class IncomingSnapshot(Generic[Machine]):
         self.generation = generation
         self.extents = Extents()
         self.is_whole = False
-        self._start = head.raft_start
+        self._log_start_index = head.raft_start
         self._anchor = head.anchor
-        self._end: LogEntry | None = None
-        self._configured: LogEntry | None = None
-        self._runs: list[tuple[Term, LogIndex]] = []
+        self._last_entry: LogEntry | None = None
+        self._last_membership_entry: LogEntry | None = None
+        self._term_start_indexes: list[tuple[Term, LogIndex]] = []
         self._head = head
         self._create_machine = create_machine
         self._begin_state()
@@ -92,29 +92,29 @@ class IncomingSnapshot(Generic[Machine]):
     @property
     def end(self) -> LogEntry:
         """The last log entry received for the snapshot."""
-        assert self._end is not None
-        return self._end
+        assert self._last_entry is not None
+        return self._last_entry
 
     @property
     def next_index(self) -> LogIndex:
         """The index of the first missing entry."""
-        return self._start if self._end is None else LogIndex(self._end.index + 1)
+        return self._log_start_index if self._last_entry is None else LogIndex(self._last_entry.index + 1)
 
     @property
-    def segment(self) -> SegmentRow | None:
+    def segment(self) -> SegmentSummary | None:
         """The summary of the snapshot's compacted segment, or None if the log was never compacted."""
         return None if self._segment is None else self._segment.row
 
-    def continues(self, head: SnapshotHead) -> bool:
+    def is_resumed_by(self, head: SnapshotHead) -> bool:
         """Return whether the stream that begins with `head` resumes this snapshot where it was interrupted.
 
         An interrupted segment is restarted. Also, the state at the end of a stream knows aborted transactions only as
         far back as its source's log goes. If that log is compacted further than the one received so far, some are
         missing, and their records would be mistaken for committed ones.
         """
-        if self._end is None and (self._segment or head.base):
+        if self._last_entry is None and (self._segment or head.base):
             return False
-        if head.base and head.raft_start > self._start:
+        if head.base and head.raft_start > self._log_start_index:
             return False
         return head.first_index == self.next_index <= head.meta.index + 1
 
@@ -126,18 +126,18 @@ class IncomingSnapshot(Generic[Machine]):
         assert not self.is_whole
         match part:
             case SnapshotHead():
-                assert part is self._head or self.continues(part)
+                assert part is self._head or self.is_resumed_by(part)
                 self._head, written = part, sorted(self._written)
                 self._begin_state()
                 return [DropState(self.generation, kind, b"", None) for kind in written]
             case SnapshotSegment(records):
-                if self._segment is None or self._end is not None:
+                if self._segment is None or self._last_entry is not None:
                     raise CorruptEntry(
                         "a snapshot's compacted records are not declared in its header, or follow its log entries"
                     )
-                return [PutHeld(self.generation, self._segment.take(records))] if records else []
+                return [PutCompacted(self.generation, self._segment.take(records))] if records else []
             case SnapshotEntries(entries):
-                if self._segment is not None and self._end is None:
+                if self._segment is not None and self._last_entry is None:
                     self._segment.finish()
                 for entry in entries:
                     self._append(entry)
@@ -154,7 +154,7 @@ class IncomingSnapshot(Generic[Machine]):
                 self._finish(expected)
         return []
 
-    def take_end(self, end: SnapshotEnd) -> None:
+    def accept_end_part(self, end: SnapshotEnd) -> None:
         """Complete the snapshot at once. Raises CorruptEntry."""
         while not self.is_whole:
             self.accept_part(end)
@@ -167,9 +167,9 @@ class IncomingSnapshot(Generic[Machine]):
             group=old.group,
             generation=self.generation,
             hard_state=old.hard_state,
-            memberships=((self._configured_at, self.meta.membership),),
+            memberships=((self._last_membership_index, self.meta.membership),),
             commit_index=self.meta.index,
-            raft_start=self._start,
+            raft_start=self._log_start_index,
             anchor=self._anchor,
             log_start_offset=self.machine.log_start_offset,
             suspect=old.suspect,
@@ -177,49 +177,53 @@ class IncomingSnapshot(Generic[Machine]):
             kind=old.kind,
         )
 
-    def last_ops(self) -> list[WriteOp]:
+    def segment_summary_ops(self) -> list[WriteOp]:
         """Return the write for the summary of the compacted segment, if there is one. It goes in the same batch as the
         replica's metadata."""
-        return [] if self._segment is None else [PutHeld(self.generation, (self._segment.finish(),))]
+        return [] if self._segment is None else [PutCompacted(self.generation, (self._segment.finish(),))]
 
     def log_terms(self) -> LogTerms:
         """Return the terms of the snapshot's log, for the Raft core."""
-        return LogTerms(self._start, self._anchor.term, self.meta.index, self._runs)
+        return LogTerms(self._log_start_index, self._anchor.term, self.meta.index, self._term_start_indexes)
 
     @property
-    def _configured_at(self) -> LogIndex:
+    def _last_membership_index(self) -> LogIndex:
         """The index of the snapshot's last membership entry, or the index before its log start if it has none."""
-        return LogIndex(self._start - 1) if self._configured is None else self._configured.index
+        return (
+            LogIndex(self._log_start_index - 1)
+            if self._last_membership_entry is None
+            else self._last_membership_entry.index
+        )
 
     def _append(self, entry: LogEntry) -> None:
         chain = self._anchor.chain
         offset = self._anchor.offset
         term = self._anchor.term
-        if self._end is not None:
-            chain = self._end.chain
-            offset = self._end.next_offset
-            term = self._end.term
+        if self._last_entry is not None:
+            chain = self._last_entry.chain
+            offset = self._last_entry.next_offset
+            term = self._last_entry.term
         if entry.index != self.next_index or entry.index > self.meta.index:
             raise CorruptEntry(
                 f"expected snapshot entries {self.next_index} to {self.meta.index}, but got entry {entry.index}"
             )
-        if not chain_follows(chain, entry) or entry.base_offset != offset or entry.term < term:
+        if not is_chain_hash_valid(chain, entry) or entry.base_offset != offset or entry.term < term:
             raise CorruptEntry(f"entry {entry.index} does not follow from the snapshot's previous log entry")
-        if not self._runs or self._runs[-1][0] != entry.term:
-            self._runs.append((entry.term, entry.index))
+        if not self._term_start_indexes or self._term_start_indexes[-1][0] != entry.term:
+            self._term_start_indexes.append((entry.term, entry.index))
         if entry.kind is EntryKind.MEMBERSHIP:
-            self._configured = entry
+            self._last_membership_entry = entry
         elif entry.is_placeholder:
-            self._configured = None  # it may stand for a later configuration
+            self._last_membership_entry = None  # it may stand for a later configuration
         self.extents.add(entry)
-        self._end = entry
+        self._last_entry = entry
 
     def _finish(self, expected: bytes) -> None:
         meta = self.meta
-        end = self._end
+        end = self._last_entry
         if end is None or (end.index, end.term, end.chain) != (meta.index, meta.term, self._head.chain):
             raise CorruptEntry(f"the snapshot's log does not end with entry {meta.index} of term {meta.term}")
-        configured = self._configured
+        configured = self._last_membership_entry
         if configured is not None and decode_membership(configured.inline) != meta.membership:
             raise CorruptEntry(f"the snapshot's Raft configuration differs from the one in entry {configured.index}")
         if self._digest.value != expected:
@@ -240,7 +244,9 @@ class IncomingSnapshot(Generic[Machine]):
         """Extend the extents by a part of the manifest, and return whether one was missing."""
         machine = self.machine
         manifest = machine.offloaded_manifest
-        return manifest is not None and self.extents.prepend(manifest, self._start, machine.log_start_offset)
+        return manifest is not None and self.extents.prepend_evicted_segments(
+            manifest, self._log_start_index, machine.log_start_offset
+        )
 
     def _covers_log_start(self) -> bool:
         """Return whether the snapshot's log, compacted segment and remote segments hold every record from its state

@@ -10,7 +10,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.node.io_interfaces import (
-    DiskLevel,
+    DiskSpaceLevel,
     SnapshotEntries,
     SnapshotHead,
     SnapshotPart,
@@ -42,15 +42,15 @@ class SnapshotInstaller:
         self._heartbeats = heartbeats
         self._fetch = fetch
         self._snapshots: dict[GroupId, IncomingSnapshot[StateMachine]] = {}
-        self._fetching: set[GroupId] = set()
+        self._groups_being_fetched: set[GroupId] = set()
 
     def request_fetch(self, replica: Replica) -> None:
         """Start fetching a snapshot because the replica's leader has requested it. Nothing is fetched if the disk is
         full; the leader repeats its request later."""
         leader = replica.node.leader
-        if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
+        if leader is None or replica.id in self._groups_being_fetched or not self._has_room(replica.id):
             return
-        self._fetching.add(replica.id)
+        self._groups_being_fetched.add(replica.id)
         incoming = self._snapshots.get(replica.id)
         from_index = LogIndex(0) if incoming is None else incoming.next_index
         self._fetch(SnapshotFetch(replica.id, leader.node, from_index))
@@ -71,7 +71,7 @@ class SnapshotInstaller:
         if (
             isinstance(part, SnapshotHead)
             and incoming
-            and not incoming.continues(part)
+            and not incoming.is_resumed_by(part)
             and part.first_index > part.raft_start
         ):
             self._discard(replica)
@@ -95,17 +95,17 @@ class SnapshotInstaller:
 
     def on_transfer_ended(self, group_id: GroupId) -> None:
         """Record that the snapshot transfer for a Raft group has ended, so that another one may start."""
-        self._fetching.discard(group_id)
+        self._groups_being_fetched.discard(group_id)
 
     def _has_room(self, group_id: GroupId) -> bool:
         """Whether the disk has space for a snapshot of the Raft group. A full disk still accepts the metadata: it is
         small, and it may tell the node to delete topics.
         """
-        return group_id == CONTROLLER_GROUP or self._heartbeats.disk is not DiskLevel.FULL
+        return group_id == CONTROLLER_GROUP or self._heartbeats.disk is not DiskSpaceLevel.FULL
 
     def sweep(self) -> None:
         """Drop snapshots that are no longer fetched because their replica has caught up by appends."""
-        for group_id in sorted(self._snapshots.keys() - self._fetching):
+        for group_id in sorted(self._snapshots.keys() - self._groups_being_fetched):
             group = self._owner.group(group_id)
             if group is not None and not group.node.wants_snapshot(self._snapshots[group_id].meta):
                 self._discard(group)
@@ -116,19 +116,19 @@ class SnapshotInstaller:
 
     def _discard(self, replica: Replica) -> None:
         if self._snapshots.pop(replica.id, None) is not None:
-            self._owner.write(replica.set_installing(None))
+            self._owner.write(replica.set_installing_generation(None))
 
     def _incoming_snapshot_for(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot[StateMachine]:
         incoming = self._snapshots.get(replica.id)
         if isinstance(part, SnapshotHead):
-            if incoming is not None and incoming.continues(part):
+            if incoming is not None and incoming.is_resumed_by(part):
                 return incoming
             self._discard(replica)
             create_machine = partial(self._owner.create_machine, replica.id, replica.row.kind)
             incoming = self._snapshots[replica.id] = IncomingSnapshot(
                 self._owner.new_generation(), part, create_machine
             )
-            self._owner.write(replica.set_installing(incoming.generation))
+            self._owner.write(replica.set_installing_generation(incoming.generation))
         if incoming is None:
             raise CorruptEntry("the first part of a snapshot must be its header")
         return incoming

@@ -41,7 +41,7 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
-from raftmq.node.replica.tiers.stored_segment import read_part
+from raftmq.node.replica.tiers.stored_segment import read_compacted_records
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ part."""
 
 
 @dataclass(slots=True)
-class Transfers:
+class TransferStats:
     """Counters of the snapshots sent, or fetched, since the process started."""
 
     begun: int = 0
@@ -98,7 +98,7 @@ class Transfers:
             case SnapshotEntries(entries):
                 self.bytes += sum(entry.size for entry in entries)
             case SnapshotSegment():
-                self.bytes += size_of(part)
+                self.bytes += part_record_bytes(part)
             case SnapshotState(rows):
                 self.bytes += sum(len(key) + len(value) for _, key, value in rows)
 
@@ -124,7 +124,9 @@ async def segment_parts(
 ) -> AsyncGenerator[SnapshotSegment, None]:
     """Yield all records of a segment, which must not change meanwhile. Raises DataLoss or Unavailable."""
     offset = Offset(0)
-    read = partial(read_part, generation=generation, max_bytes=part_bytes, max_records=SEGMENT_PART_RECORDS)
+    read = partial(
+        read_compacted_records, generation=generation, max_bytes=part_bytes, max_records=SEGMENT_PART_RECORDS
+    )
     while records := await reader.read(partial(read, offset=offset), generation, "the compacted segment"):
         offset = Offset(records[-1][0] + 1)
         yield SnapshotSegment(records)
@@ -160,7 +162,7 @@ def _read_all_state(store: Store, generation: Generation) -> None:
             pass
 
 
-def size_of(part: SnapshotSegment) -> int:
+def part_record_bytes(part: SnapshotSegment) -> int:
     """Return the size of the part's records in bytes."""
     return sum(len(value) for _, value in part.records)
 
@@ -175,29 +177,29 @@ class SnapshotSender:
         """Approximate size of one part. The pause after it lasts a second at most, so that a low rate does not make the
         receiver time out."""
         self._bytes_per_s = bytes_per_s
-        self._sending = Counter[bool]()
+        self._transfers_in_flight = Counter[bool]()
         """The number of transfers in flight, by whether they carry the metadata."""
-        self.stats = Transfers()
+        self.stats = TransferStats()
 
     async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         """Yield the parts of a current snapshot of the local replica. Raises Overloaded, Unavailable or DataLoss."""
         is_metadata = group_id == CONTROLLER_GROUP
-        if self._sending[is_metadata] >= AT_ONCE:
+        if self._transfers_in_flight[is_metadata] >= AT_ONCE:
             raise Overloaded(f"this node is sending {AT_ONCE} snapshots already", retry_after_ms=1000)
-        self._sending[is_metadata] += 1
+        self._transfers_in_flight[is_metadata] += 1
         try:
             with self.stats.track_transfer():
                 replica, cut = await self._capture_with_retries(group_id, from_index)
                 with replica.compaction_state.pause():
-                    async with aclosing(self._parts(replica, cut)) as parts:
+                    async with aclosing(self._stream_parts(replica, cut)) as parts:
                         async for part in parts:
                             self.stats.count_part(part)
                             yield part
         finally:
-            self._sending[is_metadata] -= 1
+            self._transfers_in_flight[is_metadata] -= 1
             self._replicas.touch(group_id)  # compaction was paused
 
-    async def _parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
+    async def _stream_parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
         group_id = replica.id
         head = cut.head
         _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)
@@ -206,7 +208,7 @@ class SnapshotSender:
             async with aclosing(segment_parts(self._reader, cut.generation, self.part_bytes)) as records:
                 async for part in records:
                     yield part
-                    await asyncio.sleep(size_of(part) / self._bytes_per_s)
+                    await asyncio.sleep(part_record_bytes(part) / self._bytes_per_s)
         index = head.first_index
         while index <= head.meta.index:
             entries = await self._read(group_id, cut, index)
@@ -267,8 +269,8 @@ class SnapshotReceiver:
         self._replicas = replicas
         self._fetch = fetch
         self._tasks = BackgroundTasks("snapshot-receiver")
-        self._turn = asyncio.Semaphore(AT_ONCE)
-        self.stats = Transfers()
+        self._fetch_semaphore = asyncio.Semaphore(AT_ONCE)
+        self.stats = TransferStats()
 
     def start_fetch(self, order: SnapshotFetch) -> None:
         """Start fetching a snapshot in the background."""
@@ -277,7 +279,7 @@ class SnapshotReceiver:
     async def _receive(self, order: SnapshotFetch) -> None:
         log = _log.bind(group=order.group, source=order.node, first=order.from_index)
         try:
-            async with nullcontext() if order.group == CONTROLLER_GROUP else self._turn:
+            async with nullcontext() if order.group == CONTROLLER_GROUP else self._fetch_semaphore:
                 log.info("fetching snapshot")
                 with self.stats.track_transfer():
                     await self._receive_all(order)
@@ -301,7 +303,7 @@ class SnapshotReceiver:
     async def _install_part(self, group_id: GroupId, part: SnapshotPart) -> bool:
         """Pass a part to the installer and wait until it is written. Return whether no more parts are needed."""
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if self._replicas.installer.accept_part(group_id, part, partial(_set_done, written)):
+        if self._replicas.installer.accept_part(group_id, part, partial(_complete_if_pending, written)):
             return True
         try:
             async with asyncio.timeout(WRITTEN_TIMEOUT_S):
@@ -311,6 +313,6 @@ class SnapshotReceiver:
         return False
 
 
-def _set_done(future: asyncio.Future[None]) -> None:
+def _complete_if_pending(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

@@ -29,5 +29,5 @@ class RemoteLog(Protocol):
         """Return the offsets from `start` on that are known to be in missing or damaged objects."""
 
 
-def no_remote_log() -> NoReturn:
+def raise_no_tiered_storage() -> NoReturn:
     raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")

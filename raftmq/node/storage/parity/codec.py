@@ -52,7 +52,7 @@ class Parity(NamedTuple):
     """Whether the record matches its own checksum. If not, it can still rebuild pages, but cannot prove damage."""
 
 
-class Repair(NamedTuple):
+class StripeRepair(NamedTuple):
     rebuilt: dict[int, bytes]
     """The correct content of damaged pages, by their position in the stripe."""
     lost_pages: int
@@ -66,7 +66,7 @@ def record_bytes(length: int) -> int:
 
 def encode(stripe: bytes) -> bytes:
     assert 0 < len(stripe) <= STRIPE_BYTES
-    checksums = b"".join(_CRC.pack(crc32c(page)) for page in _pieces(stripe, PAGE_BYTES))
+    checksums = b"".join(_CRC.pack(crc32c(page)) for page in _split_into_chunks(stripe, PAGE_BYTES))
     body = _HEAD.pack(_FORMAT, len(stripe)) + checksums + _xor_of_rows(stripe)
     return body + _CRC.pack(crc32c(body))
 
@@ -84,13 +84,13 @@ def decode(data: bytes) -> Parity | None:
     return Parity(length, checksums, body[-min(length, ROW_BYTES) :], is_intact)
 
 
-def repair(stripe: PartialBytes, parity: Parity) -> Repair:
+def repair(stripe: PartialBytes, parity: Parity) -> StripeRepair:
     """Compare a stripe with its parity. Bytes that were appended since are ignored, and missing or unreadable ones are
     rebuilt like damaged ones."""
     pages = _covered_pages(stripe, parity)
     damaged = [at for at, page in pages.items() if page is None or crc32c(page) != parity.checksums[at // PAGE_BYTES]]
     if not damaged:
-        return Repair({}, 0)
+        return StripeRepair({}, 0)
     differences = {at: int.from_bytes(parity.row[at : at + PAGE_BYTES], "little") for at in _COLUMN_STARTS}
     for at, page in pages.items():
         if page is not None:
@@ -100,14 +100,14 @@ def repair(stripe: PartialBytes, parity: Parity) -> Repair:
         size = min(PAGE_BYTES, parity.length - at)
         difference = differences[at % ROW_BYTES].to_bytes(PAGE_BYTES, "little")[:size]
         page = pages[at]
-        for candidate in [difference] if page is None else _candidates(page, difference):
+        for candidate in [difference] if page is None else _bit_flip_candidates(page, difference):
             if crc32c(candidate) == parity.checksums[at // PAGE_BYTES]:
                 rebuilt[at] = candidate
                 break
-    return Repair(rebuilt, len(damaged) - len(rebuilt))
+    return StripeRepair(rebuilt, len(damaged) - len(rebuilt))
 
 
-def would_erase(stripe: PartialBytes, parity: Parity) -> bool:
+def would_zero_a_page(stripe: PartialBytes, parity: Parity) -> bool:
     """Return whether `parity` says that a page holds only zeros, although it holds more than a few flipped bits.
 
     Releases with cluster version 16 computed parity from zeros in the place of unreadable pages. Such a record must
@@ -130,7 +130,7 @@ def _covered_pages(stripe: PartialBytes, parity: Parity) -> dict[int, bytes | No
     return {at: stripe.get(at, min(at + PAGE_BYTES, parity.length)) for at in range(0, parity.length, PAGE_BYTES)}
 
 
-def _candidates(page: bytes, difference: bytes) -> Iterator[bytes]:
+def _bit_flip_candidates(page: bytes, difference: bytes) -> Iterator[bytes]:
     """Yield `page` with all bits of `difference` inverted, and then, if those are few, with each subset of them."""
     content = int.from_bytes(page, "little")
     wrong = int.from_bytes(difference, "little")
@@ -144,12 +144,12 @@ def _candidates(page: bytes, difference: bytes) -> Iterator[bytes]:
             yield (content ^ sum(subset)).to_bytes(len(page), "little")
 
 
-def _pieces(data: bytes, size: int) -> Iterator[bytes]:
+def _split_into_chunks(data: bytes, size: int) -> Iterator[bytes]:
     return (data[at : at + size] for at in range(0, len(data), size))
 
 
 def _xor_of_rows(data: bytes) -> bytes:
     total = 0
-    for row in _pieces(data, ROW_BYTES):
+    for row in _split_into_chunks(data, ROW_BYTES):
         total ^= int.from_bytes(row, "little")
     return total.to_bytes(min(len(data), ROW_BYTES), "little")

@@ -55,7 +55,8 @@ _log = structlog.get_logger(__name__)
 
 
 class ParityFiles:
-    """The parity of the RocksDB directory `database`. Any thread may use it, and only `prepare_open` raises OSError.
+    """The parity of the RocksDB directory `database`. Any thread may use it, and only `repair_before_open` raises
+    OSError.
 
     Methods that return an iterator do one stripe in each step, and yield its size.
     """
@@ -64,12 +65,12 @@ class ParityFiles:
         self._database = database
         self._directory = database / PARITY
         self._lock = threading.Lock()
-        self._covered: dict[str, int] = {}
+        self._covered_bytes_by_file: dict[str, int] = {}
         """The size up to which each file is known to have parity."""
-        self._fruitless: tuple[list[str], float] = [], 0.0
-        self._repaired: set[str] = set()
-        self._beyond_repair: set[str] = set()
-        self._unreadable: set[str] = set()
+        self._failed_repair_backoff: tuple[list[str], float] = [], 0.0
+        self._repaired_files: set[str] = set()
+        self._unrepairable_files: set[str] = set()
+        self._unreadable_files: set[str] = set()
         self.repairs = 0
         """The number of stripes that were repaired."""
 
@@ -98,21 +99,21 @@ class ParityFiles:
 
     # -- writing parity ----------------------------------------------------------------------------------------------
 
-    def protect(self, sizes: dict[str, int]) -> Iterator[int]:
+    def write_missing_parity(self, sizes: dict[str, int]) -> Iterator[int]:
         """Compute the parity that these files lack."""
         for name, size in sizes.items():
-            if size > self._covered.get(name, 0):
+            if size > self._covered_bytes_by_file.get(name, 0):
                 # The file may be gone or unreadable, or the disk full. The next call tries again.
                 with suppress(OSError):
                     self._directory.mkdir(mode=0o700, exist_ok=True)
-                    yield from self._stripes(name, self._last_stripe(name), updates=True)
-                    self._covered[name] = size
+                    yield from self._repair_stripes(name, self._last_stripe(name), updates=True)
+                    self._covered_bytes_by_file[name] = size
 
     def catch_up(self) -> None:
         """Give new files their parity now, smallest first, because the process may end before the keeper's turn."""
         self.remove_unused()
-        new = {name: size for name, size in self.sizes().items() if not self._is_finished(name, size)}
-        for done in accumulate(self.protect(new)):
+        new = {name: size for name, size in self.sizes().items() if not self._is_fully_protected(name, size)}
+        for done in accumulate(self.write_missing_parity(new)):
             if done >= CATCH_UP_BYTES:
                 break
 
@@ -128,12 +129,12 @@ class ParityFiles:
                 names = {name.removesuffix(SUFFIX) for name in os.listdir(self._directory)}
             except (FileNotFoundError, NotADirectoryError):
                 return False
-            unlisted = (names | self._covered.keys()).difference(os.listdir(self._database))
+            unlisted = (names | self._covered_bytes_by_file.keys()).difference(os.listdir(self._database))
             unused = [name for name in unlisted if not exists(self._database / name)]  # A listing may omit files.
             for name in unused:
                 self._parity_of(name).unlink(missing_ok=True)
-                self._covered.pop(name, None)
-                for files in (self._repaired, self._beyond_repair, self._unreadable):
+                self._covered_bytes_by_file.pop(name, None)
+                for files in (self._repaired_files, self._unrepairable_files, self._unreadable_files):
                     files.discard(name)
             return bool(unused)
 
@@ -143,9 +144,9 @@ class ParityFiles:
         """Repair these files as far as their parity allows. With `updates`, also replace damaged parity."""
         for name in names:
             with suppress(OSError):
-                yield from self._stripes(name, 0, updates=updates)
+                yield from self._repair_stripes(name, 0, updates=updates)
 
-    def prepare_open(self) -> None:
+    def repair_before_open(self) -> None:
         """Repair what RocksDB would misread: it takes damage in a log for its end, and discards all that follows.
 
         Raises OSError if that cannot be done now. The database must then stay closed.
@@ -156,21 +157,21 @@ class ParityFiles:
             for name in self._list_sizes():
                 if not _TABLE_OR_BLOB.fullmatch(name):
                     with suppress(FileNotFoundError, NotADirectoryError):  # The file has no parity.
-                        deque(self._stripes(name, 0, updates=False), maxlen=0)
+                        deque(self._repair_stripes(name, 0, updates=False), maxlen=0)
 
     def repair_all(self) -> bool:
         """Repair a database that cannot be opened, and return whether anything has changed."""
-        return self._repair(self.sizes()) | self._repair_pointer() | self._correct_log_records()
+        return self._repair(self.sizes()) | self._repair_current_file() | self._correct_log_records()
 
     def repair_after(self, error: Exception, most_bytes: float) -> bool:
         """Repair the files that RocksDB's `error` may be about, but stop after reading `most_bytes`. Return whether
         this process has repaired any of them, and knows of no other damage in them."""
         # Errors about table files name them, and those about blob files do not.
         names = _TABLE_OR_BLOB.findall(str(error)) or [name for name in self.sizes() if name.endswith(".blob")]
-        is_quiet = self._fruitless[0] == names and time.monotonic() < self._fruitless[1]
+        is_quiet = self._failed_repair_backoff[0] == names and time.monotonic() < self._failed_repair_backoff[1]
         if not is_quiet and not self._repair(names, most_bytes):
-            self._fruitless = names, time.monotonic() + QUIET_S
-        return self._beyond_repair.isdisjoint(names) and not self._repaired.isdisjoint(names)
+            self._failed_repair_backoff = names, time.monotonic() + QUIET_S
+        return self._unrepairable_files.isdisjoint(names) and not self._repaired_files.isdisjoint(names)
 
     def repair_copies(self, links: Path) -> list[str]:
         """Replace the links to repairable files in the directory `links` with repaired copies, and return their names.
@@ -179,11 +180,11 @@ class ParityFiles:
         for name in self.sizes():
             with suppress(OSError):
                 if any(is_repaired for _, is_repaired in self._repaired_stripes(name)):
-                    _replace(links / name, (stripe for stripe, _ in self._repaired_stripes(name)))
+                    _replace_link_with_file(links / name, (stripe for stripe, _ in self._repaired_stripes(name)))
                     names.append(name)
-        if content := self._corrected_pointer():
+        if content := self._corrected_current_file():
             with suppress(OSError):
-                _replace(links / _POINTER, [content])
+                _replace_link_with_file(links / _POINTER, [content])
                 names.append(_POINTER)
         return sorted(names)
 
@@ -210,15 +211,15 @@ class ParityFiles:
                         self._write(self._database / name, {at: correct})
         return self.repairs > before
 
-    def _repair_pointer(self) -> bool:
+    def _repair_current_file(self) -> bool:
         """Rewrite the file CURRENT if it does not name the only manifest. It changes, so it cannot have parity."""
-        if content := self._corrected_pointer():
+        if content := self._corrected_current_file():
             with suppress(OSError):
                 self._write(self._database / _POINTER, {0: content}, length=len(content))
                 return True
         return False
 
-    def _corrected_pointer(self) -> bytes | None:
+    def _corrected_current_file(self) -> bytes | None:
         """Return what CURRENT should contain, or None if it is correct or that is not certain.
 
         If CURRENT may name another manifest, that one may merely be absent, and the one that is here unfinished.
@@ -239,19 +240,19 @@ class ParityFiles:
 
     # -- stripes -----------------------------------------------------------------------------------------------------
 
-    def _stripes(self, name: str, first: int, *, updates: bool) -> Iterator[int]:
+    def _repair_stripes(self, name: str, first: int, *, updates: bool) -> Iterator[int]:
         for number in count(first):
             with self._lock, ExitStack() as stack:
                 data = os.open(self._database / name, os.O_RDONLY | _FLAGS)
                 stack.callback(os.close, data)
                 parity = os.open(self._parity_of(name), _FLAGS | (os.O_RDWR | os.O_CREAT if updates else 0), 0o600)
                 stack.callback(os.close, parity)
-                size = self._stripe(name, number, data, parity, updates=updates)
+                size = self._repair_stripe(name, number, data, parity, updates=updates)
             yield size
             if size < STRIPE_BYTES:
                 return
 
-    def _stripe(self, name: str, number: int, data: int, parity: int, *, updates: bool) -> int:
+    def _repair_stripe(self, name: str, number: int, data: int, parity: int, *, updates: bool) -> int:
         """Repair one stripe, extend its parity if `updates`, and return its size. Raises OSError if some of the stripe
         or its parity stays unreadable.
 
@@ -262,7 +263,7 @@ class ParityFiles:
         if stripe_parity is None and not updates:
             return _stripe_size(data, number)
         stored_stripe = _read_stripe(data, number)
-        if stripe_parity is not None and codec.would_erase(stored_stripe, stripe_parity):
+        if stripe_parity is not None and codec.would_zero_a_page(stored_stripe, stripe_parity):
             stripe_parity = None
         rebuilt, lost_pages = ({}, 0) if stripe_parity is None else codec.repair(stored_stripe, stripe_parity)
         if rebuilt:
@@ -270,8 +271,8 @@ class ParityFiles:
         if (stripe := stored_stripe.overwrite(rebuilt).whole) is None:
             raise self._report_unreadable(name, self._database / name)
         if stripe_parity is not None and stripe_parity.is_intact:
-            if lost_pages and name not in self._beyond_repair:
-                self._beyond_repair.add(name)
+            if lost_pages and name not in self._unrepairable_files:
+                self._unrepairable_files.add(name)
                 _log.error("a database file is damaged beyond its parity", file=name, at=begin, pages=lost_pages)
             if lost_pages or len(stripe) <= stripe_parity.length:
                 return len(stripe)
@@ -292,8 +293,8 @@ class ParityFiles:
             raise self._report_unreadable(name, self._parity_of(name)) from error
 
     def _report_unreadable(self, name: str, path: Path) -> OSError:
-        if name not in self._unreadable:
-            self._unreadable.add(name)
+        if name not in self._unreadable_files:
+            self._unreadable_files.add(name)
             _log.warning("a database file cannot be read", file=str(path.relative_to(self._database)))
         return OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
@@ -305,7 +306,7 @@ class ParityFiles:
                 stripe_parity = self._read_parity(name, number, parity.fileno())
                 rebuilt = (
                     {}
-                    if stripe_parity is None or codec.would_erase(stored_stripe, stripe_parity)
+                    if stripe_parity is None or codec.would_zero_a_page(stored_stripe, stripe_parity)
                     else codec.repair(stored_stripe, stripe_parity).rebuilt
                 )
                 if (stripe := stored_stripe.overwrite(rebuilt).whole) is None:
@@ -323,15 +324,15 @@ class ParityFiles:
                 file.truncate(length)
             os.fsync(file.fileno())
         self.repairs += 1
-        self._repaired.add(path.name)
+        self._repaired_files.add(path.name)
         _log.warning("a damaged database file was repaired", file=path.name, at=min(pieces), pages=len(pieces))
 
     def _parity_of(self, name: str) -> Path:
         return self._directory / (name + SUFFIX)
 
-    def _is_finished(self, name: str, size: int) -> bool:
+    def _is_fully_protected(self, name: str, size: int) -> bool:
         """Return whether a file no longer grows and has all its parity, judging by their sizes."""
-        if self._covered.get(name, size) < size:
+        if self._covered_bytes_by_file.get(name, size) < size:
             return False
         stripes, rest = divmod(size, STRIPE_BYTES)
         with suppress(OSError):
@@ -346,7 +347,7 @@ class ParityFiles:
             return 0
 
 
-def _replace(link: Path, pieces: Iterable[bytes]) -> None:
+def _replace_link_with_file(link: Path, pieces: Iterable[bytes]) -> None:
     """Put a file in the place of a symbolic link, without writing to the link's target."""
     copy = link.with_name("repaired")
     with copy.open("wb") as file:

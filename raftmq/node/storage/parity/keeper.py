@@ -23,12 +23,12 @@ class ParityKeeper:
     def __init__(self, files: ParityFiles, bytes_per_s: int, failed: Callable[[BaseException], object]) -> None:
         self._files = files
         self._bytes_per_s = bytes_per_s
-        self._failed = failed
+        self._on_failure = failed
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftmq-parity", daemon=True)
-        self._turns = 0
+        self._pass_count = 0
         self._old_logs: set[str] = set()
-        self._other_sizes: dict[str, int] = {}
+        self._non_log_file_sizes: dict[str, int] = {}
         """The sizes of all files except the logs, when they were last listed."""
         self._listed_mtime_ns: int | None = None
         """The directory's modification time at that listing, or None if a file was still growing."""
@@ -47,18 +47,20 @@ class ParityKeeper:
 
         Once the files have stopped growing, they are listed only in the logs' turns, or when one is added or removed.
         """
-        self._turns += 1
-        is_for_logs = self._turns % LOG_TURNS == 0
+        self._pass_count += 1
+        is_for_logs = self._pass_count % LOG_TURNS == 0
         modified_ns = self._files.modified_ns()
         if is_for_logs or modified_ns != self._listed_mtime_ns:
             sizes = self._files.sizes()
             others = {name: size for name, size in sizes.items() if not name.endswith(".log")}
-            self._listed_mtime_ns = modified_ns if others == self._other_sizes else None
-            self._other_sizes, skipped = others, sizes.keys() - others
+            self._listed_mtime_ns = modified_ns if others == self._non_log_file_sizes else None
+            self._non_log_file_sizes, skipped = others, sizes.keys() - others
             if is_for_logs:
                 skipped, self._old_logs = skipped - self._old_logs, skipped
             self._files.remove_unused()
-            yield from self._files.protect({name: size for name, size in sizes.items() if name not in skipped})
+            yield from self._files.write_missing_parity(
+                {name: size for name, size in sizes.items() if name not in skipped}
+            )
         while self._bytes_per_s and (size := next(self._verification)) is not None:
             yield size
 
@@ -86,4 +88,4 @@ class ParityKeeper:
                     used_s = time.thread_time()
                 self._stopping.wait(TURN_S)
         except Exception as error:  # noqa: BLE001  the edge of the thread
-            self._failed(error)
+            self._on_failure(error)

@@ -95,7 +95,7 @@ class Appender:
                 raise storage_error(what, error) from error
             raise store.database.fail(what, error) from error
         if before.terms or (extended is None and store.catalogs_terms):
-            before = before.with_identities(entries)
+            before = before.with_terms_and_chain(entries)
         return before._replace(
             next_index=last.index + 1,
             next_offset=last.next_offset,

@@ -57,7 +57,7 @@ class Segment(NamedTuple):
         assert self.first_index <= index < self.next_index
         return max((Term(term) for first, term in _TERM_RUN.iter_unpack(self.terms) if first <= index), default=None)
 
-    def with_identities(self, added: Sequence[LogEntry]) -> Segment:
+    def with_terms_and_chain(self, added: Sequence[LogEntry]) -> Segment:
         """Return the segment with the terms and the chain hash of the entries that were `added` to it."""
         runs = list(_TERM_RUN.iter_unpack(self.terms))
         for entry in added:
@@ -100,7 +100,7 @@ def decode_row(value: bytes) -> Segment:
     raise StorageError("a row of the catalog of segment files is corrupt")
 
 
-class Change(NamedTuple):
+class SegmentListChange(NamedTuple):
     """A log's segments after some entries were removed, the one among them that changed, and those that are gone."""
 
     kept: Segments
@@ -108,27 +108,27 @@ class Change(NamedTuple):
     removed: Segments
 
 
-def trim_change(segments: Segments, start: TrimPoint) -> Change:
+def trim_change(segments: Segments, start: TrimPoint) -> SegmentListChange:
     """Remove the entries before `start`."""
     at = bisect_right(segments, start.index, key=_next_index)
     kept = segments[at:]
     removed = segments[:at]
     if not kept or kept[0].first_index >= start.index:
-        return Change(kept, (), removed)
+        return SegmentListChange(kept, (), removed)
     first = kept[0]._replace(first_index=start.index, first_offset=start.offset)
-    return Change((first, *kept[1:]), (first,), removed)
+    return SegmentListChange((first, *kept[1:]), (first,), removed)
 
 
-def truncate_change(segments: Segments, op: TruncateFrom) -> Change:
+def truncate_change(segments: Segments, op: TruncateFrom) -> SegmentListChange:
     """Remove the entries from ``op.index`` on. A file that holds some of them is sealed, because the entries that
     replace them cannot follow them in the same file."""
     at = bisect_left(segments, op.index, key=_first_index)
     kept = segments[:at]
     removed = segments[at:]
     if not kept or kept[-1].next_index <= op.index:
-        return Change(kept, (), removed)
+        return SegmentListChange(kept, (), removed)
     last = kept[-1]._replace(next_index=op.index, next_offset=op.offset, is_sealed=True, last_chain=CHAIN_LOST)
-    return Change((*kept[:-1], last), (last,), removed)
+    return SegmentListChange((*kept[:-1], last), (last,), removed)
 
 
 class CatalogRows(Protocol):

@@ -72,7 +72,7 @@ class DirectWriter:
         extensions: dict[Generation, _Extension] = {}
         for generation, entries in self._large_appends(ops).items():
             with suppress(StorageExhausted):  # If the database has failed, its write raises that again.
-                if extension := (yield from self._extend(generation, entries)):
+                if extension := (yield from self._append_to_segment_files(generation, entries)):
                     extensions[generation] = extension
         batch = [op for op in ops if type(op) is not PutEntries or op.generation not in extensions]
         batch += [op for extension in extensions.values() for op in extension.ops]
@@ -103,11 +103,13 @@ class DirectWriter:
                 appends.setdefault(op.generation, []).extend(op.entries)
         if store.pending.move is not None:
             appends.pop(store.pending.move.generation, None)
-        sizes = {generation: _size(entries) for generation, entries in appends.items()}
+        sizes = {generation: _total_entry_bytes(entries) for generation, entries in appends.items()}
         largest = heapq.nlargest(LOGS_MAX, sizes, key=sizes.__getitem__)
         return {log: appends[log] for log in largest if sizes[log] >= store.sizes.direct_bytes_min}
 
-    def _extend(self, generation: Generation, added: list[LogEntry]) -> Generator[FileStep, None, _Extension | None]:
+    def _append_to_segment_files(
+        self, generation: Generation, added: list[LogEntry]
+    ) -> Generator[FileStep, None, _Extension | None]:
         """Durably write a log's tail and `added` to its files, or return None if the database should take them."""
         store = self._store
         appender = self._appender
@@ -119,13 +121,13 @@ class DirectWriter:
         if tail is None:
             return None
         entries = tail + added
-        size = _size(entries)
+        size = _total_entry_bytes(entries)
         if not store.database.has_room(size):
             return None
         extended = appender.open_segment(generation, segments)
         earlier = segments if extended is None else segments[:-1]
         segment = yield from appender.append(generation, extended, entries)
-        segment = appender.sealed_if_full(segment, earlier, APPENDS_PER_FILE * _size(added))
+        segment = appender.sealed_if_full(segment, earlier, APPENDS_PER_FILE * _total_entry_bytes(added))
         end = TrimPoint(LogIndex(segment.next_index), added[-1].next_offset, segment.last_wall_ms)
         # Range deletions slow down reads, so an empty tail gets an empty range, which only advances its end.
         begin = end
@@ -144,7 +146,7 @@ class DirectWriter:
         start = self._appender.tail_start(generation, segments)
         if start == added[0].index:
             return []
-        most_bytes = min(TAIL_FACTOR * _size(added), sizes.move_bytes_max)
+        most_bytes = min(TAIL_FACTOR * _total_entry_bytes(added), sizes.move_bytes_max)
         if database.tail_sizes.of.get(generation, 0) > most_bytes:
             return None
         tail = database.read_oldest(generation, start, most_bytes, sizes.move_entries_max)
@@ -155,7 +157,7 @@ class DirectWriter:
         return tail
 
 
-def _size(entries: Sequence[LogEntry]) -> int:
+def _total_entry_bytes(entries: Sequence[LogEntry]) -> int:
     return sum(entry.size for entry in entries)
 
 

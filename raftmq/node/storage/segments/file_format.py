@@ -42,7 +42,7 @@ class StoredEntry(NamedTuple):
     payload_bytes: int
 
 
-class Append(NamedTuple):
+class EncodedAppend(NamedTuple):
     """The bytes to add to a segment file, and the index with which the file then ends."""
 
     parts: list[bytes]
@@ -57,7 +57,7 @@ def index_bytes(blocks: int) -> int:
 
 def encode_append(
     earlier: Sequence[Block], length: int, entries: Sequence[LogEntry], *, block_bytes: int, page_bytes: int
-) -> Append:
+) -> EncodedAppend:
     """Encode `entries` for a file of `length` bytes that holds the blocks `earlier`.
 
     The file then ends at a multiple of `page_bytes`, so that a torn write of the next append cannot touch this one.
@@ -76,7 +76,7 @@ def encode_append(
     index = b"".join([*(_BLOCK.pack(*block) for block in blocks), _TRAILER.pack(MAGIC, FORMAT, len(blocks))])
     crc = crc32c(index)
     parts += (bytes(-(position + index_bytes(len(blocks))) % page_bytes), index, _CRC.pack(crc))
-    return Append(parts, len(blocks), crc)
+    return EncodedAppend(parts, len(blocks), crc)
 
 
 def _split_into_blocks(entries: Sequence[LogEntry], block_bytes: int) -> Iterator[Sequence[LogEntry]]:
@@ -108,7 +108,7 @@ def verified_rows(block: Block, rows: bytes) -> bytes:
     return rows
 
 
-def split_fields(block: Block, rows: bytes) -> Iterator[tuple[tuple[Any, ...], bytes, int]]:
+def iterate_entry_fields(block: Block, rows: bytes) -> Iterator[tuple[tuple[Any, ...], bytes, int]]:
     """Yield the ``ROW_BATCH`` fields, the inline part and the payload's position of each entry of `block`.
 
     The `rows` must be verified. Their checksum covers every row, so the rows' own are not computed again.
@@ -123,7 +123,7 @@ def split_fields(block: Block, rows: bytes) -> Iterator[tuple[tuple[Any, ...], b
         payload_at += payload_bytes
 
 
-def split_rows(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEntry]:
+def iterate_block_entries(block: Block, rows: bytes, first_index: int) -> Iterator[StoredEntry]:
     """Yield the entries of `block` from `first_index` on, given its `rows`."""
     verified_rows(block, rows)
     at = 0

@@ -35,7 +35,7 @@ class SegmentedLogs:
     """
 
     def __init__(self, tails: TailReader, files: Files, sizes: SegmentSizes | None = None) -> None:
-        self._tails = tails
+        self._tail_reader = tails
         self.sizes = sizes or SegmentSizes()
         self.catalog = Catalog(tails)
         self.reader = SegmentReader(files, self.sizes.block_bytes)
@@ -43,7 +43,7 @@ class SegmentedLogs:
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         with self.catalog.lock:
             segments = self.catalog.get(generation)
-            tail = self._tails.scan_headers(generation, max(first, _tail_start(segments)))
+            tail = self._tail_reader.scan_headers(generation, max(first, _tail_start(segments)))
         if first >= _tail_start(segments):
             return tail
         return verify_entries(generation, first, chain(self.reader.headers(generation, segments, first), tail))
@@ -52,13 +52,13 @@ class SegmentedLogs:
         def read(segments: Segments) -> list[LogEntry]:
             tail_start = _tail_start(segments)
             if first >= tail_start or first > last:
-                with self._reading_tail(generation, segments):
-                    return self._tails.read_entries(generation, first, last, max_bytes)
+                with self._fail_if_tail_moves(generation, segments):
+                    return self._tail_reader.read_entries(generation, first, last, max_bytes)
             entries = self.reader.entries(generation, segments, first, last, max_bytes)
             left = max_bytes - sum(entry.size for entry in entries)
             if entries[-1].index + 1 == tail_start <= last and left > 0:
-                with self._reading_tail(generation, segments):
-                    more = self._tails.read_entries(generation, tail_start, last, left)
+                with self._fail_if_tail_moves(generation, segments):
+                    more = self._tail_reader.read_entries(generation, tail_start, last, left)
                 entries += more if more[0].size <= left else []
             return list(verify_entries(generation, first, entries))
 
@@ -67,14 +67,14 @@ class SegmentedLogs:
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         def read(segments: Segments) -> list[BatchRow]:
             if not segments or offset >= min(end, tail_start := Offset(segments[-1].next_offset)):
-                with self._reading_tail(generation, segments):
-                    return self._tails.read_batches(generation, offset, end, max_bytes)
+                with self._fail_if_tail_moves(generation, segments):
+                    return self._tail_reader.read_batches(generation, offset, end, max_bytes)
             batches = self.reader.batches(generation, segments, offset, end, max_bytes)
-            left = max_bytes - sum(map(_size, batches))
+            left = max_bytes - sum(map(_batch_bytes, batches))
             if batches and batches[-1].next_offset == tail_start and left > 0:
-                with self._reading_tail(generation, segments):
-                    more = self._tails.read_batches(generation, tail_start, end, left)
-                batches += more if more and _size(more[0]) <= left else []
+                with self._fail_if_tail_moves(generation, segments):
+                    more = self._tail_reader.read_batches(generation, tail_start, end, left)
+                batches += more if more and _batch_bytes(more[0]) <= left else []
             return batches
 
         return self._read_consistently(generation, read)
@@ -84,13 +84,13 @@ class SegmentedLogs:
             offset = self.reader.offset_at(generation, segments, wall_ms)
             if offset is not None:
                 return offset
-            with self._reading_tail(generation, segments):
-                return self._tails.offset_at(generation, wall_ms)
+            with self._fail_if_tail_moves(generation, segments):
+                return self._tail_reader.offset_at(generation, wall_ms)
 
         return self._read_consistently(generation, read)
 
     def _read_consistently(self, generation: Generation, read: Callable[[Segments], T]) -> T:
-        self._tails.check()
+        self._tail_reader.check()
         while True:
             segments = self.catalog.get(generation)
             try:
@@ -100,7 +100,7 @@ class SegmentedLogs:
                     raise
 
     @contextmanager
-    def _reading_tail(self, generation: Generation, segments: Segments) -> Iterator[None]:
+    def _fail_if_tail_moves(self, generation: Generation, segments: Segments) -> Iterator[None]:
         yield
         if self.catalog.get(generation) is not segments:
             raise StorageError("the tail of the log has moved during the read")
@@ -108,21 +108,21 @@ class SegmentedLogs:
     def state(
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        return self._tails.state(generation, kind, begin, end)
+        return self._tail_reader.state(generation, kind, begin, end)
 
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._tails.state_values(generation, kind, keys)
+        return self._tail_reader.state_values(generation, kind, keys)
 
     def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._tails.scan_compacted(generation, begin, end)
+        return self._tail_reader.scan_compacted(generation, begin, end)
 
     def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._tails.compacted_values(generation, keys)
+        return self._tail_reader.compacted_values(generation, keys)
 
 
 def _tail_start(segments: Segments) -> LogIndex:
     return LogIndex(segments[-1].next_index if segments else 0)
 
 
-def _size(batch: BatchRow) -> int:
+def _batch_bytes(batch: BatchRow) -> int:
     return len(batch.header) + len(batch.payload)

@@ -39,7 +39,7 @@ from raftmq.node.storage.segments.store import SegmentedStore, tail_trim
 from raftmq.node.storage.segments.writable_logs import Move
 
 
-class Mover:
+class TailMover:
     """Does the file work of one store, on one thread at a time, beside its reads and writes.
 
     The methods are generators that do nothing until they are iterated. Close one that is abandoned, because its
@@ -52,7 +52,7 @@ class Mover:
         self._database = store.database
         self._files = store.files
         self._sizes = store.sizes
-        self._pending = store.pending
+        self._pending_moves = store.pending
         self._tail_bytes = store.database.tail_sizes.of
         self._appender = Appender(store)
         self.moved_bytes = 0
@@ -69,7 +69,7 @@ class Mover:
     def examine_all(self) -> None:
         """Make the next `move_tails` look at every log, including those that this process has not written to."""
         for row in self._database.replicas():
-            self._remember(row.generation, self._sizes.move_bytes_min)
+            self._add_unmoved_bytes(row.generation, self._sizes.move_bytes_min)
 
     def move_tails(self) -> Generator[FileStep, None, None]:
         """Move every tail that is long enough now.
@@ -108,18 +108,18 @@ class Mover:
                 return False
             yield FileStep.READ
             segment = yield from self._appender.append(generation, extended, entries)
-            if not self._list(generation, segment, entries, is_new=extended is None):
+            if not self._commit_move_to_catalog(generation, segment, entries, is_new=extended is None):
                 return False
             self.moved_bytes += size
             left_bytes = max(known_bytes - size, self._sizes.move_bytes_min) if is_partial else 0
             yield FileStep.MOVED
             return is_partial
         finally:
-            self._remember(generation, left_bytes)
+            self._add_unmoved_bytes(generation, left_bytes)
 
-    def _remember(self, generation: Generation, size: int) -> None:
+    def _add_unmoved_bytes(self, generation: Generation, size: int) -> None:
         with self._store.write_lock:
-            self._pending.move = None
+            self._pending_moves.move = None
             if size:
                 self._tail_bytes[generation] = self._tail_bytes.get(generation, 0) + size
 
@@ -131,7 +131,7 @@ class Mover:
             with self._store.write_lock:
                 segments = self._store.catalog.get(generation)
                 start = self._appender.tail_start(generation, segments)
-                self._pending.move = Move(generation, start)
+                self._pending_moves.move = Move(generation, start)
             extended = self._appender.open_segment(generation, segments)
             used_bytes = 0 if extended is None else extended.segment.length
             room = min(sizes.move_bytes_max, sizes.segment_bytes_max - used_bytes)
@@ -144,15 +144,17 @@ class Mover:
         is_partial = len(entries) >= sizes.move_entries_max or sum(entry.size for entry in entries) >= room
         return entries, extended, is_partial
 
-    def _list(self, generation: Generation, segment: Segment, entries: Sequence[LogEntry], *, is_new: bool) -> bool:
+    def _commit_move_to_catalog(
+        self, generation: Generation, segment: Segment, entries: Sequence[LogEntry], *, is_new: bool
+    ) -> bool:
         """Replace `entries` in the tail with `segment` in the catalog. Return False if the move was cancelled."""
         store = self._store
         first = entries[0]
         last = entries[-1]
         with store.write_lock, store.catalog.lock:
-            assert self._pending.move is not None
-            if self._pending.move.is_cancelled:
-                self._pending.garbage += [file_name(generation, segment.number)] if is_new else []
+            assert self._pending_moves.move is not None
+            if self._pending_moves.move.is_cancelled:
+                self._pending_moves.garbage += [file_name(generation, segment.number)] if is_new else []
                 return False
             segments = store.catalog.get(generation)
             earlier = segments if is_new else segments[:-1]
@@ -164,15 +166,15 @@ class Mover:
             try:
                 self._database.write([put_row(generation, segment), tail_trim(generation, segments, begin, end)])
             except StorageStalled:
-                self._pending.garbage += [file_name(generation, segment.number)] if is_new else []
+                self._pending_moves.garbage += [file_name(generation, segment.number)] if is_new else []
                 raise
             store.catalog.logs[generation] = (*earlier, segment)
-            self._pending.has_removed = True
+            self._pending_moves.has_removed = True
         return True
 
     def remove_garbage(self) -> Generator[FileStep, None, None]:
         """Remove the files that the catalog does not list."""
-        pending = self._pending
+        pending = self._pending_moves
         with self._store.write_lock:
             names = pending.garbage
             pending.garbage = []

@@ -21,8 +21,8 @@ from raftmq.node.storage.segments.file_format import (
     StoredEntry,
     decode_index,
     index_bytes,
-    split_fields,
-    split_rows,
+    iterate_block_entries,
+    iterate_entry_fields,
     verified_rows,
 )
 from raftmq.node.storage.segments.files import Files, OpenFile
@@ -39,7 +39,7 @@ class _OpenSegment(NamedTuple):
     blocks: list[Block]
 
 
-class _Window:
+class _ReadAheadWindow:
     """Reads one segment file in ascending order. It reads `ahead` bytes at once, because a thread may wait milliseconds
     for the GIL after each system call. The methods raise SegmentDamaged or StorageExhausted."""
 
@@ -49,7 +49,7 @@ class _Window:
         self._generation = generation
         self._opened = opened
         self._buffer = b""
-        self._position = 0
+        self._buffer_file_position = 0
 
     def rows(self, block: Block) -> bytes:
         """Return the verified rows of a block."""
@@ -62,7 +62,7 @@ class _Window:
         """Yield the entries of a block from `first_index` on, as far as they belong to the log."""
         try:
             rows = self._read(block.position, block.rows_bytes)
-            for stored in split_rows(block, rows, max(first_index, self.segment.first_index)):
+            for stored in iterate_block_entries(block, rows, max(first_index, self.segment.first_index)):
                 if stored.log_index >= self.segment.next_index:
                     return
                 yield stored
@@ -85,16 +85,16 @@ class _Window:
         return payload
 
     def _read(self, position: int, size: int) -> bytes:
-        begin = position - self._position
+        begin = position - self._buffer_file_position
         if size and not 0 <= begin <= len(self._buffer) - size:
             ahead = min(self.ahead, self._opened.length - position)
             self._buffer = self._opened.file.read(position, max(size, ahead))
-            self._position = position
+            self._buffer_file_position = position
             begin = 0
         return self._buffer[begin : begin + size]
 
 
-def _with_rows(size: int) -> int:
+def _estimate_file_bytes(size: int) -> int:
     """Estimate how much of a file holds `size` bytes of entries, given the rows, commands and indexes between them."""
     return size + size // 32 + _LEAST_AHEAD_BYTES
 
@@ -107,7 +107,7 @@ def _unreadable_error(generation: Generation, segment: Segment, error: Exception
 
 
 @contextmanager
-def _ending_at_damage(collected: Sized) -> Iterator[None]:
+def _allow_partial_read(collected: Sized) -> Iterator[None]:
     """Let damage end a read that has found something, so that it costs only the damaged entries."""
     try:
         yield
@@ -127,13 +127,15 @@ class SegmentReader:
         self._block_bytes = block_bytes
         self._lock = threading.Lock()
         self._opened: OrderedDict[str, _OpenSegment] = OrderedDict()
-        self._idle: set[str] = set()
+        self._idle_file_names: set[str] = set()
         """The open files that no read has used since the last `close_idle`."""
-        self._opened_max = file_descriptors.segment_limit(file_descriptors.limit())
+        self._open_segments_max = file_descriptors.segment_limit(file_descriptors.limit())
 
     def headers(self, generation: Generation, segments: Segments, first: int) -> Iterator[LogEntry]:
         """Yield the entries from index `first` on, without their payloads."""
-        for window, stored in self._walk(generation, segments, lambda segment: segment.next_index > first, first, 0):
+        for window, stored in self._iterate_entries(
+            generation, segments, lambda segment: segment.next_index > first, first, 0
+        ):
             yield window.entry(stored, has_payload=False)
 
     def entries(
@@ -142,8 +144,8 @@ class SegmentReader:
         """Return the entries from `first` to `last` that fit `max_bytes`, but at least one."""
         entries: list[LogEntry] = []
         ahead = max_bytes if last > first else 0
-        walk = self._walk(generation, segments, lambda segment: segment.next_index > first, first, ahead)
-        with _ending_at_damage(entries):
+        walk = self._iterate_entries(generation, segments, lambda segment: segment.next_index > first, first, ahead)
+        with _allow_partial_read(entries):
             for window, stored in walk:
                 max_bytes -= len(stored.row) + stored.payload_bytes
                 if max_bytes < 0 and entries:
@@ -162,13 +164,13 @@ class SegmentReader:
         The first one need not fit."""
         batches: list[BatchRow] = []
         # `offset` advances with the read, so that blocks which hold only commands are passed over.
-        blocks = self._blocks(generation, segments, lambda segment: segment.next_offset > offset)
-        with _ending_at_damage(batches):
+        blocks = self._matching_blocks(generation, segments, lambda segment: segment.next_offset > offset)
+        with _allow_partial_read(batches):
             for window, block in blocks:
                 # The first block may begin with batches that are skipped.
-                window.ahead = _with_rows(max_bytes if batches else max_bytes + self._block_bytes)
+                window.ahead = _estimate_file_bytes(max_bytes if batches else max_bytes + self._block_bytes)
                 indexes = range(window.segment.first_index, window.segment.next_index)
-                for fields, header, position in split_fields(block, window.rows(block)):
+                for fields, header, position in iterate_entry_fields(block, window.rows(block)):
                     version, index, term, base_offset, count, wall_ms, _, size, crc = fields
                     if base_offset + count <= offset or index not in indexes:
                         continue
@@ -194,7 +196,9 @@ class SegmentReader:
         Times never decrease along a log, and every entry has the offset of the next record. So the first entry of any
         kind that is new enough gives the result.
         """
-        for window, stored in self._walk(generation, segments, lambda segment: segment.last_wall_ms >= wall_ms, 0, 0):
+        for window, stored in self._iterate_entries(
+            generation, segments, lambda segment: segment.last_wall_ms >= wall_ms, 0, 0
+        ):
             entry = window.entry(stored, has_payload=False)
             if entry.wall_ms >= wall_ms:
                 return entry.base_offset if entry.base_offset < segments[-1].next_offset else None
@@ -203,7 +207,7 @@ class SegmentReader:
     def blocks(self, generation: Generation, segment: Segment) -> list[Block]:
         """Return the index of a segment as the disk has it now."""
         try:
-            return self._load(file_name(generation, segment.number), segment).blocks
+            return self._open_and_read_index(file_name(generation, segment.number), segment).blocks
         except (CorruptEntry, OSError) as error:
             raise _unreadable_error(generation, segment, error) from error
 
@@ -218,20 +222,22 @@ class SegmentReader:
     def close_idle(self) -> None:
         """Close the files that no read has used since the previous call."""
         with self._lock:
-            for name in self._idle:
+            for name in self._idle_file_names:
                 self._opened.pop(name, None)
-            self._idle = set(self._opened)
+            self._idle_file_names = set(self._opened)
 
-    def _walk(
+    def _iterate_entries(
         self, generation: Generation, segments: Segments, reaches: _Reaches, first_index: int, ahead: int
-    ) -> Iterator[tuple[_Window, StoredEntry]]:
+    ) -> Iterator[tuple[_ReadAheadWindow, StoredEntry]]:
         """Yield the log's entries from `first_index` on that are in blocks for which `reaches` is true."""
-        for window, block in self._blocks(generation, segments, reaches):
+        for window, block in self._matching_blocks(generation, segments, reaches):
             window.ahead = ahead and ahead + 2 * self._block_bytes
             for stored in window.stored_entries(block, first_index):
                 yield window, stored
 
-    def _blocks(self, generation: Generation, segments: Segments, reaches: _Reaches) -> Iterator[tuple[_Window, Block]]:
+    def _matching_blocks(
+        self, generation: Generation, segments: Segments, reaches: _Reaches
+    ) -> Iterator[tuple[_ReadAheadWindow, Block]]:
         """Yield the blocks with entries of the log for which `reaches` is true."""
         for at in range(bisect_left(segments, True, key=reaches), len(segments)):
             if not reaches(segment := segments[at]):
@@ -244,7 +250,7 @@ class SegmentReader:
                 opened = self._open(name, segment)
             except (CorruptEntry, OSError) as error:
                 raise _unreadable_error(generation, segment, error) from error
-            window = _Window(generation, segment, opened)
+            window = _ReadAheadWindow(generation, segment, opened)
             for block in opened.blocks[bisect_left(opened.blocks, True, key=reaches) :]:
                 if block.next_index > segment.first_index and reaches(block):
                     yield window, block
@@ -253,18 +259,18 @@ class SegmentReader:
 
     def _open(self, name: str, segment: Segment) -> _OpenSegment:
         with self._lock:
-            self._idle.discard(name)
+            self._idle_file_names.discard(name)
             if (opened := self._opened.get(name)) is not None and opened.length == segment.length:
                 self._opened.move_to_end(name)
                 return opened
-        opened = self._load(name, segment)
+        opened = self._open_and_read_index(name, segment)
         with self._lock:
             self._opened[name] = opened
-            if len(self._opened) > self._opened_max:
+            if len(self._opened) > self._open_segments_max:
                 self._opened.popitem(last=False)
         return opened
 
-    def _load(self, name: str, segment: Segment) -> _OpenSegment:
+    def _open_and_read_index(self, name: str, segment: Segment) -> _OpenSegment:
         file = self._files.open(name)
         size = index_bytes(segment.blocks)
         return _OpenSegment(

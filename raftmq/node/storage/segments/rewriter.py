@@ -18,12 +18,12 @@ from operator import attrgetter
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
-from raftmq.node.io_interfaces import Anchor, StorageError, TrimPoint
+from raftmq.node.io_interfaces import LogAnchor, StorageError, TrimPoint
 from raftmq.node.storage.partial_bytes import PartialBytes, read_partially
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
 from raftmq.node.storage.segments.appender import Appender, FileStep
 from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trim_change
-from raftmq.node.storage.segments.salvage import Remains, salvage
+from raftmq.node.storage.segments.salvage import SalvagedSegment, salvage
 from raftmq.node.storage.segments.store import SegmentedStore
 
 
@@ -41,25 +41,25 @@ class Rewriter:
     def __init__(self, store: SegmentedStore) -> None:
         self._store = store
 
-    def examine(self, generation: Generation, number: int) -> Remains | None:
+    def salvage_file(self, generation: Generation, number: int) -> SalvagedSegment | None:
         """Return what is left of a segment file, or None if the log no longer has that file."""
         store = self._store
         segment = next((segment for segment in store.catalog.get(generation) if segment.number == number), None)
         if segment is None:
             return None
-        before = self._header(generation, segment.first_index - 1)
+        before = self._try_read_header(generation, segment.first_index - 1)
         anchors = (
             row.anchor
             for row in store.replicas()
             if (row.generation, row.raft_start) == (generation, segment.first_index)
         )
-        anchor = next(anchors, None) if before is None else Anchor.after(before)
+        anchor = next(anchors, None) if before is None else LogAnchor.after(before)
         name = file_name(generation, number)
         store.reader.forget(name)  # The file may have been put back since it was opened.
-        after = self._header(generation, segment.next_index)
+        after = self._try_read_header(generation, segment.next_index)
         return salvage(generation, segment, self._read(name, segment.length), anchor, after)
 
-    def replace(self, remains: Remains) -> Generator[FileStep, None, list[Segment] | None]:
+    def replace(self, remains: SalvagedSegment) -> Generator[FileStep, None, list[Segment] | None]:
         """Replace the file with the entries of `remains`, and return the segments of those that are still missing.
 
         Return None if the file was extended, truncated or removed since it was examined. Placeholders replace entries
@@ -83,7 +83,11 @@ class Rewriter:
                     kept.append(self._segment_for_missing_run(remains, run, is_first=not kept))
             if _adds_placeholders(remains) and self._reads_differently(remains):
                 return None
-            return kept if self._list(remains, tuple(sorted(whole + kept, key=attrgetter("first_index")))) else None
+            return (
+                kept
+                if self._replace_in_catalog(remains, tuple(sorted(whole + kept, key=attrgetter("first_index"))))
+                else None
+            )
         finally:
             with store.write_lock:
                 store.pending.is_rewriting = False
@@ -94,11 +98,11 @@ class Rewriter:
         if self._read(name, segment.length).get(0, segment.length) is None:
             raise ReplacementUnreadable(name)
 
-    def _reads_differently(self, remains: Remains) -> bool:
+    def _reads_differently(self, remains: SalvagedSegment) -> bool:
         name = file_name(remains.generation, remains.segment.number)
         return self._read(name, remains.segment.length).runs != remains.content.runs
 
-    def _segment_for_missing_run(self, remains: Remains, missing: range, *, is_first: bool) -> Segment:
+    def _segment_for_missing_run(self, remains: SalvagedSegment, missing: range, *, is_first: bool) -> Segment:
         """Return the segment that lists the damaged file for a run of missing entries."""
         old = remains.segment
         offsets = remains.offsets(missing)
@@ -123,7 +127,7 @@ class Rewriter:
             last_chain=old.last_chain if after is None else CHAIN_LOST,
         )
 
-    def _list(self, remains: Remains, pieces: tuple[Segment, ...]) -> bool:
+    def _replace_in_catalog(self, remains: SalvagedSegment, pieces: tuple[Segment, ...]) -> bool:
         store = self._store
         generation = remains.generation
         old = remains.segment
@@ -139,7 +143,7 @@ class Rewriter:
             store.pending.cancel_move(generation)
         return True
 
-    def _header(self, generation: Generation, index: int) -> LogEntry | None:
+    def _try_read_header(self, generation: Generation, index: int) -> LogEntry | None:
         with suppress(StorageError):
             return next(self._store.scan_headers(generation, LogIndex(index)), None) if index else None
         return None
@@ -156,5 +160,5 @@ class Rewriter:
             return PartialBytes((), length, had_errors=True)
 
 
-def _adds_placeholders(remains: Remains) -> bool:
+def _adds_placeholders(remains: SalvagedSegment) -> bool:
     return any(entry.is_placeholder and entry.row not in remains.content for entry in remains.entries.values())

@@ -26,13 +26,13 @@ from raftmq.core.records.log_entry import (
     ROW_POSITION,
     CorruptEntry,
     LogEntry,
-    chain_follows,
-    chain_proves,
     crc32c,
     decode,
+    is_chain_hash_valid,
+    is_proven_successor,
 )
 from raftmq.core.records.placeholders import placeholder
-from raftmq.node.io_interfaces import Anchor
+from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.storage.partial_bytes import PartialBytes
 from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes
@@ -44,13 +44,13 @@ _BIT_FLIPS = (0, *(sign << bit for bit in range(32) for sign in (-1, 1)))
 
 
 @dataclass(slots=True)
-class Remains:
+class SalvagedSegment:
     """What is known of the entries that the catalog lists for one segment file."""
 
     generation: Generation
     segment: Segment
     content: PartialBytes
-    before: Anchor | None
+    before: LogAnchor | None
     """The position before the segment's first entry, if that could be read."""
     after: LogEntry | None
     """The header of the entry that follows the segment, if there is one and it could be read."""
@@ -81,7 +81,7 @@ class Remains:
 
     def lowest_term(self, missing: range) -> int:
         """Return the lowest term that a run of missing entries can have. Terms never decrease along a log."""
-        return max(1, (self._before(missing.start) or Anchor()).term)
+        return max(1, (self._anchor_before(missing.start) or LogAnchor()).term)
 
     def add_copies(self, copies: Sequence[LogEntry], is_ours: Callable[[LogEntry], bool]) -> int:
         """Add those of `copies` that are provably missing entries of this log, and return their size.
@@ -97,7 +97,7 @@ class Remains:
             if index in self.entries or not self.segment.first_index <= index < self.segment.next_index:
                 continue
             header = self.headers.get(index)
-            after = self._after(index)
+            after = self._header_after(index)
             if header is not None:
                 is_proved = header.row == copy.row
             elif copy.is_placeholder or not self._is_plausible(copy):
@@ -105,15 +105,15 @@ class Remains:
             elif index + 1 == self.segment.next_index and copy.chain == self.segment.last_chain:
                 is_proved = True
             elif after is not None:
-                is_proved = chain_proves(copy.chain, after) or is_ours(copy)
+                is_proved = is_proven_successor(copy.chain, after) or is_ours(copy)
             else:
-                is_proved = is_ours(copy) or (index + 1 == self.segment.next_index and self._has_traces(copy))
+                is_proved = is_ours(copy) or (index + 1 == self.segment.next_index and self._has_traces_in_file(copy))
             if is_proved:
                 self.entries[index] = self.headers[index] = copy
                 added += copy.size
         return added
 
-    def placeholders(self, missing: range, applied: Anchor, term_at: Callable[[int], Term | None]) -> list[LogEntry]:
+    def placeholders(self, missing: range, applied: LogAnchor, term_at: Callable[[int], Term | None]) -> list[LogEntry]:
         """Return placeholders for a run of missing entries. `applied` is the position of the stored state, which must
         cover them.
 
@@ -122,14 +122,14 @@ class Remains:
         a term that the catalog lacks.
         """
         offsets = self.offsets(missing)
-        anchor = self._before(missing.start) or Anchor()
+        anchor = self._anchor_before(missing.start) or LogAnchor()
         anchor = replace(anchor, offset=Offset(offsets.start))
         floors = []
         for index in missing:
             header = self.headers.get(index)
-            floors.append((anchor.offset, anchor := anchor if header is None else Anchor.after(header)))
+            floors.append((anchor.offset, anchor := anchor if header is None else LogAnchor.after(header)))
         end = offsets.stop
-        after = self._after(missing[-1])
+        after = self._header_after(missing[-1])
         made = list[LogEntry]()
         for index, (floor, anchor) in zip(reversed(missing), reversed(floors), strict=True):
             header = self.headers.get(index)
@@ -143,30 +143,30 @@ class Remains:
             end = begin
         return made[::-1]
 
-    def _before(self, index: int) -> Anchor | None:
+    def _anchor_before(self, index: int) -> LogAnchor | None:
         if index == self.segment.first_index:
             return self.before
-        return None if (header := self.headers.get(index - 1)) is None else Anchor.after(header)
+        return None if (header := self.headers.get(index - 1)) is None else LogAnchor.after(header)
 
-    def _after(self, index: int) -> LogEntry | None:
+    def _header_after(self, index: int) -> LogEntry | None:
         return self.after if index + 1 == self.segment.next_index else self.headers.get(index + 1)
 
     def _is_plausible(self, entry: LogEntry) -> bool:
         """Return whether nothing that is known contradicts `entry`."""
         segment = self.segment
-        before = self._before(entry.index)
-        after = self._after(entry.index)
+        before = self._anchor_before(entry.index)
+        after = self._header_after(entry.index)
         return (
-            (before is None or (before.offset == entry.base_offset and chain_follows(before.chain, entry)))
-            and (after is None or (entry.next_offset == after.base_offset and chain_follows(entry.chain, after)))
+            (before is None or (before.offset == entry.base_offset and is_chain_hash_valid(before.chain, entry)))
+            and (after is None or (entry.next_offset == after.base_offset and is_chain_hash_valid(entry.chain, after)))
             and (entry.index != segment.first_index or entry.base_offset == segment.first_offset)
             and (entry.index + 1 != segment.next_index or entry.next_offset == segment.next_offset)
         )
 
-    def _has_traces(self, entry: LogEntry) -> bool:
+    def _has_traces_in_file(self, entry: LogEntry) -> bool:
         return entry.chain in self.content or entry.row[:FIXED_BYTES] in self.content
 
-    def _keep(self, header: LogEntry, payloads: Iterable[bytes | None]) -> None:
+    def _keep_salvaged_entry(self, header: LogEntry, payloads: Iterable[bytes | None]) -> None:
         """Keep a header that was found in the file, and the first of `payloads` that matches it."""
         if self.segment.first_index <= header.index < self.segment.next_index:
             self.headers[header.index] = header
@@ -182,14 +182,14 @@ class Remains:
 
 
 def salvage(
-    generation: Generation, segment: Segment, content: PartialBytes, before: Anchor | None, after: LogEntry | None
-) -> Remains:
+    generation: Generation, segment: Segment, content: PartialBytes, before: LogAnchor | None, after: LogEntry | None
+) -> SalvagedSegment:
     """Return what `content`, the bytes of a file, still holds of `segment`. Any bytes are accepted."""
-    remains = Remains(generation, segment, content, before, after)
+    remains = SalvagedSegment(generation, segment, content, before, after)
     if (blocks := _read_index(content, segment)) is None:
-        _without_index(remains)
+        _salvage_without_index(remains)
     else:
-        _by_index(remains, blocks)
+        _salvage_with_index(remains, blocks)
     remains.is_intact &= not content.had_errors
     return remains
 
@@ -201,7 +201,7 @@ def _read_index(content: PartialBytes, segment: Segment) -> list[Block] | None:
     return None
 
 
-def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
+def _salvage_with_index(remains: SalvagedSegment, blocks: Sequence[Block]) -> None:
     segment = remains.segment
     content = remains.content
     unproved = list[int]()
@@ -210,20 +210,20 @@ def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
     for block in blocks:
         if block.next_index > segment.first_index and first < segment.next_index:
             payloads_at = block.position + block.rows_bytes
-            rows = list(_rows(content, block.position, payloads_at))
+            rows = list(_intact_rows(content, block.position, payloads_at))
             stored_rows = content.get(block.position, payloads_at)
             if stored_rows is None or crc32c(stored_rows) != block.rows_crc:
                 rows = [row for row in rows if first <= row[1].index < block.next_index]
                 is_intact = False
                 unproved += [header.index for _, header in rows]
-            _keep_block(remains, block, rows)
+            _salvage_block(remains, block, rows)
         first = block.next_index
     if not all(remains._is_plausible(remains.headers[index]) for index in unproved if index in remains.headers):
         remains._forget(unproved)  # A misdirected write has put the rows of another log here.
     remains.is_intact = is_intact and len(remains.entries) == segment.next_index - segment.first_index
 
 
-def _keep_block(remains: Remains, block: Block, rows: Sequence[tuple[int, LogEntry]]) -> None:
+def _salvage_block(remains: SalvagedSegment, block: Block, rows: Sequence[tuple[int, LogEntry]]) -> None:
     """Find the payloads of a block's intact `rows`.
 
     A damaged row may misstate its payload's length, so each payload is sought by counting from the block's start and
@@ -233,7 +233,7 @@ def _keep_block(remains: Remains, block: Block, rows: Sequence[tuple[int, LogEnt
     start = block.position + block.rows_bytes
     sizes = [_payload_bytes(header) for _, header in rows]
     row_ends = [block.position, *(position + len(header.row) for position, header in rows)]
-    gaps = list(map(partial(_claimed_bytes, content), row_ends, [*(position for position, _ in rows), start]))
+    gaps = list(map(partial(_claimed_payload_bytes, content), row_ends, [*(position for position, _ in rows), start]))
     error = block.payload_bytes - sum(sizes) - sum(gaps)
     shifts = (0,) if sum(sizes) == block.payload_bytes else _BIT_FLIPS
     at = start
@@ -241,11 +241,13 @@ def _keep_block(remains: Remains, block: Block, rows: Sequence[tuple[int, LogEnt
         at += gap
         begins = (guess + shift for shift in shifts for guess in (at, at + error))
         last = start + block.payload_bytes - size
-        remains._keep(header, (content.get(begin, begin + size) for begin in begins if start <= begin <= last))
+        remains._keep_salvaged_entry(
+            header, (content.get(begin, begin + size) for begin in begins if start <= begin <= last)
+        )
         at += size
 
 
-def _claimed_bytes(content: PartialBytes, at: int, end: int) -> int:
+def _claimed_payload_bytes(content: PartialBytes, at: int, end: int) -> int:
     """Return the sum of the payload lengths in the damaged rows from `at` to `end`."""
     total = 0
     while at + ROW_BYTES <= end and (fixed := content.get(at, at + ROW_BYTES)) is not None:
@@ -255,7 +257,7 @@ def _claimed_bytes(content: PartialBytes, at: int, end: int) -> int:
     return total
 
 
-def _without_index(remains: Remains) -> None:
+def _salvage_without_index(remains: SalvagedSegment) -> None:
     """Follow the blocks from the start of the file, for as long as each row continues the hash chain of the one before.
     The result is kept only if that chain also joins an entry outside the file."""
     content = remains.content
@@ -264,14 +266,14 @@ def _without_index(remains: Remains) -> None:
     last = None
     while True:
         block: list[LogEntry] = []
-        at, header = next(_rows(content, at, content.length), (at, None))  # An earlier index may come first.
-        while header is not None and (last is None or chain_follows(last.chain, header)):
+        at, header = next(_intact_rows(content, at, content.length), (at, None))  # An earlier index may come first.
+        while header is not None and (last is None or is_chain_hash_valid(last.chain, header)):
             block.append(last := header)
             header = _row_at(content, at := at + len(header.row), content.length)
         if not block:
             break
         for header in block:
-            remains._keep(header, [content.get(at, at + _payload_bytes(header))])
+            remains._keep_salvaged_entry(header, [content.get(at, at + _payload_bytes(header))])
             at += _payload_bytes(header)
     first = remains.headers.get(segment.first_index)
     final = remains.headers.get(segment.next_index - 1)
@@ -280,7 +282,7 @@ def _without_index(remains: Remains) -> None:
         remains._forget(remains.headers)
 
 
-def _rows(content: PartialBytes, at: int, end: int) -> Iterator[tuple[int, LogEntry]]:
+def _intact_rows(content: PartialBytes, at: int, end: int) -> Iterator[tuple[int, LogEntry]]:
     """Yield the position and the header of each row between `at` and `end` that passes its checksum."""
     while (position := content.find(_ROW_START, at, end)) is not None:
         if (header := _row_at(content, position, end)) is not None:

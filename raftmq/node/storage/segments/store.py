@@ -12,7 +12,7 @@ from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
 from raftmq.node.io_interfaces import (
     DropReplica,
     PutEntries,
-    PutNode,
+    PutNodeValue,
     ReplicaRow,
     StorageError,
     StoreIdentity,
@@ -22,7 +22,7 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.storage.segments.catalog import (
-    Change,
+    SegmentListChange,
     Segments,
     delete_row,
     file_name,
@@ -106,7 +106,7 @@ class SegmentedStore(WritableLogs):
     def settle(self) -> None:
         self.database.settle()
 
-    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNodeValue]) -> None:
         with self.write_lock:
             self.database.mark_all_suspect(term, boot_count, ops)
 
@@ -141,10 +141,10 @@ class _Batch:
                 segments = self._segments(generation)
                 if not segments or end.index > segments[-1].next_index:
                     self.ops.append(tail_trim(generation, segments, begin, end))
-                self._change(generation, trim_change(segments, end))
+                self._apply_catalog_change(generation, trim_change(segments, end))
                 return
             case TruncateFrom(generation):
-                self._change(generation, truncate_change(self._segments(generation), op))
+                self._apply_catalog_change(generation, truncate_change(self._segments(generation), op))
             case DropReplica(_, generation):
                 try:
                     self.garbage += [file_name(generation, segment.number) for segment in self._segments(generation)]
@@ -156,7 +156,7 @@ class _Batch:
     def _segments(self, generation: Generation) -> Segments:
         return self.logs[generation] if generation in self.logs else self._catalog.get(generation)
 
-    def _change(self, generation: Generation, change: Change) -> None:
+    def _apply_catalog_change(self, generation: Generation, change: SegmentListChange) -> None:
         if change.changed or change.removed:
             self.logs[generation] = change.kept
             self.ops += [put_row(generation, segment) for segment in change.changed]

@@ -52,14 +52,14 @@ OK = pack(_OK_HEADERS.items())
 _OK_STATUS = WireStatus("OK", "", tuple(_OK_HEADERS.items()))
 
 
-def trailers(status: WireStatus) -> bytes:
+def pack_trailers(status: WireStatus) -> bytes:
     """Return the packed trailers for a status."""
-    texts = [(name, _text(value)) for name, value in status.trailers]
+    texts = [(name, _header_value_text(value)) for name, value in status.trailers]
     message = quote(status.message, _PRINTABLE, errors="replace").strip()
     return pack([("grpc-status", str(code_pb2.Code.Value(status.code))), ("grpc-message", message), *texts])
 
 
-def _text(value: str | bytes) -> str:
+def _header_value_text(value: str | bytes) -> str:
     return value if isinstance(value, str) else base64.b64encode(value).decode().rstrip("=")
 
 
@@ -87,7 +87,7 @@ def parse_status(headers: Headers) -> WireStatus:
     )
 
 
-class Unpacker:
+class HeaderBlockDecoder:
     """Unpacks the header blocks of one connection. Every block must pass through it in order, because it may change the
     dynamic table.
 

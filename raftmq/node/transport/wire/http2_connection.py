@@ -20,9 +20,9 @@ from hpack import HPACKError
 from hyperframe import frame as frames
 from hyperframe.exceptions import HyperframeError
 
-from raftmq.common.aligned_timers import until_turn_s
+from raftmq.common.aligned_timers import seconds_until_aligned
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.node.transport.wire.headers import HEADERS_BYTES_MAX, Headers, Unpacker
+from raftmq.node.transport.wire.headers import HEADERS_BYTES_MAX, HeaderBlockDecoder, Headers
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEAD = struct.Struct(">IBI")
@@ -76,7 +76,7 @@ class Violation(Exception):
 
 
 @frozen
-class Pings:
+class KeepaliveSettings:
     """Keepalive settings. A ping is sent every `every_s`, and the connection is closed if nothing at all arrives for
     `misses` intervals after one.
 
@@ -93,27 +93,27 @@ class Pings:
 class PartialBuffer:
     """Buffers the start of a frame or message until enough of it has arrived."""
 
-    __slots__ = ("_wanted", "held")
+    __slots__ = ("_wanted_bytes", "held")
 
     def __init__(self) -> None:
         self.held = bytearray()
-        self._wanted = 0
+        self._wanted_bytes = 0
 
     def keep(self, beginning: memoryview, wanted: int) -> None:
         self.held += beginning
-        self._wanted = wanted
+        self._wanted_bytes = wanted
 
     def add(self, more: bytes | memoryview) -> bytearray | None:
         """Append `more`, and return the whole buffer once it has the required length."""
         self.held += more
-        if len(self.held) < self._wanted:
+        if len(self.held) < self._wanted_bytes:
             return None
         whole = self.held
         self.held = bytearray()
         return whole
 
 
-def window_update(call: int, credit: int) -> bytes:
+def encode_window_update(call: int, credit: int) -> bytes:
     return HEAD.pack(4 << 8 | WINDOW_UPDATE, 0, call) + credit.to_bytes(4)
 
 
@@ -125,7 +125,7 @@ class Http2Stream(Protocol):
     @property
     def is_between_messages(self) -> bool: ...
 
-    def send_more(self) -> bool: ...
+    def send_next_data_frame(self) -> bool: ...
 
     def receive_headers(self, headers: Headers, *, is_last: bool) -> None: ...
 
@@ -140,7 +140,7 @@ class Http2Connection(asyncio.Protocol):
     """The base class of HTTP/2 connections. Subclasses define how calls start. ``ended`` resolves to the reason once
     the socket is closed."""
 
-    def __init__(self, pings: Pings, *, dials: bool) -> None:
+    def __init__(self, pings: KeepaliveSettings, *, dials: bool) -> None:
         self.loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[str] = self.loop.create_future()
         self.reason = ""
@@ -153,7 +153,7 @@ class Http2Connection(asyncio.Protocol):
         self.newest_call = 0
         self.is_paused = False
         """Whether the socket's write buffer is full."""
-        self._long_reads = 0
+        self._long_read_count = 0
         self.is_retired = False
         """Whether the connection accepts no new calls, and closes after the last one."""
         self.has_timed_out = False
@@ -165,25 +165,25 @@ class Http2Connection(asyncio.Protocol):
         self.frame_bytes = FIRST_FRAME_BYTES
         self.calls_max = NUMBER_MAX
         self._pings = pings
-        self._dials = dials
-        self._preface = b"" if dials else PREFACE
+        self._is_client = dials
+        self._remaining_preface = b"" if dials else PREFACE
         """The part of the client preface that has not arrived yet."""
-        self._has_settings = False
-        self._unfinished = PartialBuffer()
-        self._unpacker = Unpacker()
-        self._headers: frames.HeadersFrame | None = None
+        self._has_peer_settings = False
+        self._partial_frame = PartialBuffer()
+        self._header_decoder = HeaderBlockDecoder()
+        self._partial_header_block: frames.HeadersFrame | None = None
         """A block that is continued in the next frame."""
-        self._data_left = 0
+        self._data_frame_bytes_left = 0
         """Bytes of the current DATA frame that have not arrived yet."""
-        self._data_frame = (0, 0)
+        self._data_frame_call_and_flags = (0, 0)
         """The call and the flags of that frame."""
         self._table_size_update: bytes | None = None
         """The prefix of the next header block. None until the other side shrinks its header table."""
         self._send_keepalive: Callable[[], None] | None = None
         self._owed = 0
-        self._unread = 0
-        self._misses = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._frames_while_write_paused = 0
+        self._missed_pings = 0
+        self._ping_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
 
     # -- for subclasses ------------------------------------------------------------------------------------------------
@@ -210,11 +210,11 @@ class Http2Connection(asyncio.Protocol):
             _Settings.INITIAL_WINDOW_SIZE: CALL_WINDOW,
             _Settings.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             _Settings.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
-            **({_Settings.ENABLE_PUSH: 0} if self._dials else {_Settings.MAX_CONCURRENT_STREAMS: CALLS_MAX}),
+            **({_Settings.ENABLE_PUSH: 0} if self._is_client else {_Settings.MAX_CONCURRENT_STREAMS: CALLS_MAX}),
         }
-        greeting = _Settings(0, settings).serialize() + window_update(0, NUMBER_MAX - FIRST_WINDOW)
-        self.write(PREFACE + greeting if self._dials else greeting)
-        self._await_turn()
+        greeting = _Settings(0, settings).serialize() + encode_window_update(0, NUMBER_MAX - FIRST_WINDOW)
+        self.write(PREFACE + greeting if self._is_client else greeting)
+        self._schedule_ping_timer()
 
     def close(self, reason: str) -> None:
         """Close the connection and fail its calls now. Data already written is sent if the socket takes it at once.
@@ -222,8 +222,8 @@ class Http2Connection(asyncio.Protocol):
         if self.reason:
             return
         self.reason = reason
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         if self._transport is not None:
             self.loop.call_soon(self._transport.abort)  # uvloop writes at the end of its pass
         for call in list(self.calls.values()):
@@ -235,7 +235,7 @@ class Http2Connection(asyncio.Protocol):
         if not self.ended.done():
             self.ended.set_result(self.reason)
 
-    def retire(self) -> None:
+    def close_when_idle(self) -> None:
         self.is_retired = True
         if not self.calls:
             self.close("the connection was retired")
@@ -247,27 +247,29 @@ class Http2Connection(asyncio.Protocol):
         A PING reaches only the next hop (RFC 9113, 6.7), so behind an HTTP/2 proxy it says nothing about the node.
         """
         self._send_keepalive = send
-        self._misses = 0  # The answer to a PING that is in flight would no longer count.
+        self._missed_pings = 0  # The answer to a PING that is in flight would no longer count.
 
     def on_keepalive_ack(self) -> None:
-        self._misses = 0
+        self._missed_pings = 0
 
-    def _await_turn(self) -> None:
-        self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._on_ping_timer)
+    def _schedule_ping_timer(self) -> None:
+        self._ping_timer = self.loop.call_later(seconds_until_aligned(self._pings.every_s), self._on_ping_timer)
 
     def _on_ping_timer(self) -> None:
-        if self._misses >= self._pings.misses and self._misses >= int(self._pings.misses * self._pings.slack()):
+        if self._missed_pings >= self._pings.misses and self._missed_pings >= int(
+            self._pings.misses * self._pings.slack()
+        ):
             self.has_timed_out = True
-            self.close(f"a ping was not answered within {self._misses * self._pings.every_s:g} s")
+            self.close(f"a ping was not answered within {self._missed_pings * self._pings.every_s:g} s")
             self.on_timeout()
             return
-        if not self._misses:
+        if not self._missed_pings:
             if self._send_keepalive is None:
                 self.write(_PING)
             else:
                 self._send_keepalive()
-        self._misses += 1
-        self._await_turn()
+        self._missed_pings += 1
+        self._schedule_ping_timer()
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -300,7 +302,7 @@ class Http2Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.is_paused = False
-        self._unread = 0
+        self._frames_while_write_paused = 0
         self.loop.call_soon(self.flush)  # not from within the transport's own writing
 
     def flush(self) -> None:
@@ -309,18 +311,18 @@ class Http2Connection(asyncio.Protocol):
         while has_moved and self.waiting and not self.is_paused:
             has_moved = False
             for call in list(self.waiting.values()):
-                has_moved |= call.send_more()
+                has_moved |= call.send_next_data_frame()
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         if self._send_keepalive is None:
-            self._misses = 0
+            self._missed_pings = 0
         try:
-            if not self._read_lone_message(data):
+            if not self._try_read_single_message(data):
                 self._read(data)
         except (Violation, HyperframeError, HPACKError) as error:
-            self.write(frames.GoAwayFrame(0, 0 if self._dials else self.newest_call, PROTOCOL_ERROR).serialize())
+            self.write(frames.GoAwayFrame(0, 0 if self._is_client else self.newest_call, PROTOCOL_ERROR).serialize())
             self.close(f"the other side violated the HTTP/2 protocol: {error}")
         if len(data) >= LONG_READ_BYTES:
             self._pace_reading()
@@ -328,8 +330,8 @@ class Http2Connection(asyncio.Protocol):
     def _pace_reading(self) -> None:
         """Leave the rest to the next pass after a few long reads. The event loop would read 8 MB from each connection,
         and everything else would wait until their entries are checked."""
-        self._long_reads += 1
-        if not self._long_reads % LONG_READS_PER_PASS and self._transport is not None and not self.reason:
+        self._long_read_count += 1
+        if not self._long_read_count % LONG_READS_PER_PASS and self._transport is not None and not self.reason:
             self._transport.pause_reading()
             self.loop.call_soon(self._resume_reading)
 
@@ -337,7 +339,7 @@ class Http2Connection(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def _read_lone_message(self, data: bytes) -> bool:
+    def _try_read_single_message(self, data: bytes) -> bool:
         """Deliver `data` and return True if it is exactly one DATA frame with exactly one message, as most reads are.
 
         This is a short cut for ``_read``, which would deliver the same message. It leaves every other case to that
@@ -346,49 +348,49 @@ class Http2Connection(asyncio.Protocol):
         size = len(data) - HEAD_BYTES
         if not PREFIX_BYTES <= size <= FRAME_BYTES_MAX:
             return False
-        if self._data_left or self._unfinished.held or self._headers is not None:
+        if self._data_frame_bytes_left or self._partial_frame.held or self._partial_header_block is not None:
             return False
         length_and_kind, flags, number, is_compressed, length = LONE_MESSAGE.unpack_from(data)
         if length_and_kind != size << 8 | DATA or length != size - PREFIX_BYTES or flags or is_compressed:
             return False
         call = self.calls.get(number)
-        if call is None or not self._has_settings or not call.is_between_messages:
+        if call is None or not self._has_peer_settings or not call.is_between_messages:
             return False
         self._count_received(size)
         call.receive_message(data[LONE_MESSAGE_BYTES:], size)
         return True
 
     def _read(self, data: bytes | bytearray) -> None:
-        if self._preface:
-            if not self._preface.startswith(data[: len(self._preface)]):
+        if self._remaining_preface:
+            if not self._remaining_preface.startswith(data[: len(self._remaining_preface)]):
                 raise Violation("the connection does not begin with the HTTP/2 preface")
-            self._preface, data = self._preface[len(data) :], data[len(self._preface) :]
-        if self._unfinished.held:
-            if (whole := self._unfinished.add(bytes(data))) is None:
+            self._remaining_preface, data = self._remaining_preface[len(data) :], data[len(self._remaining_preface) :]
+        if self._partial_frame.held:
+            if (whole := self._partial_frame.add(bytes(data))) is None:
                 return
             data = whole
         view = memoryview(data)
-        if self._data_left:
-            view = view[self._continue_data(view) :]
+        if self._data_frame_bytes_left:
+            view = view[self._continue_data_frame(view) :]
         while view and not self.reason:
             if len(view) < HEAD_BYTES:
-                self._unfinished.keep(view, HEAD_BYTES)
+                self._partial_frame.keep(view, HEAD_BYTES)
                 return
             length_and_kind, flags, call = HEAD.unpack_from(view)
             length, kind = divmod(length_and_kind, 256)
-            if length > FRAME_BYTES_MAX or not (self._has_settings or kind == _Settings.type):
+            if length > FRAME_BYTES_MAX or not (self._has_peer_settings or kind == _Settings.type):
                 raise Violation(f"an HTTP/2 frame of type {kind} with {length} bytes is too long or precedes SETTINGS")
             end = HEAD_BYTES + length
             if end > len(view):
-                if kind == DATA and self._headers is None and not flags & PADDED:
-                    self._data_left, self._data_frame = length, (call & NUMBER_MAX, flags)
-                    self._continue_data(view[HEAD_BYTES:])
+                if kind == DATA and self._partial_header_block is None and not flags & PADDED:
+                    self._data_frame_bytes_left, self._data_frame_call_and_flags = length, (call & NUMBER_MAX, flags)
+                    self._continue_data_frame(view[HEAD_BYTES:])
                 else:
-                    self._unfinished.keep(view, end)
+                    self._partial_frame.keep(view, end)
                 return
-            if kind == DATA and self._headers is None:
+            if kind == DATA and self._partial_header_block is None:
                 self._on_data(call & NUMBER_MAX, flags, view[HEAD_BYTES:end])
-            elif kind == HEADERS and flags & ~END_STREAM == END_HEADERS and self._is_plain(call, length):
+            elif kind == HEADERS and flags & ~END_STREAM == END_HEADERS and self._can_skip_header_checks(call, length):
                 self._on_header_block(call, view[HEAD_BYTES:end].tobytes(), is_last=flags != END_HEADERS)
             else:
                 frame, _ = frames.Frame.parse_frame_header(view[:HEAD_BYTES])
@@ -396,22 +398,27 @@ class Http2Connection(asyncio.Protocol):
                 self._on_frame(frame)
             view = view[end:]
 
-    def _is_plain(self, call: int, length: int) -> bool:
+    def _can_skip_header_checks(self, call: int, length: int) -> bool:
         """Return whether a whole header block passes all checks of ``_on_frame``, so that it may skip them."""
-        return self._headers is None and 0 < call <= NUMBER_MAX and length <= HEADERS_BYTES_MAX and not self.is_paused
+        return (
+            self._partial_header_block is None
+            and 0 < call <= NUMBER_MAX
+            and length <= HEADERS_BYTES_MAX
+            and not self.is_paused
+        )
 
-    def _continue_data(self, data: memoryview) -> int:
+    def _continue_data_frame(self, data: memoryview) -> int:
         """Pass on the part of `data` that belongs to the current DATA frame, and return its length."""
-        (number, flags), part = self._data_frame, data[: self._data_left]
-        self._data_left -= len(part)
-        self._on_data(number, 0 if self._data_left else flags, part)
+        (number, flags), part = self._data_frame_call_and_flags, data[: self._data_frame_bytes_left]
+        self._data_frame_bytes_left -= len(part)
+        self._on_data(number, 0 if self._data_frame_bytes_left else flags, part)
         return len(part)
 
     def _count_received(self, size: int) -> None:
         """Count `size` bytes of data against the connection's flow control window, and keep that window open."""
         self._owed += size
         if self._owed > NUMBER_MAX // 2:
-            self.write(window_update(0, self._owed))
+            self.write(encode_window_update(0, self._owed))
             self._owed = 0
 
     def _on_data(self, number: int, flags: int, body: memoryview) -> None:
@@ -428,16 +435,16 @@ class Http2Connection(asyncio.Protocol):
 
     def _on_frame(self, frame: frames.Frame) -> None:
         if self.is_paused:
-            self._unread += 1
-            if self._unread > UNREAD_ANSWERS_MAX:
+            self._frames_while_write_paused += 1
+            if self._frames_while_write_paused > UNREAD_ANSWERS_MAX:
                 raise Violation("the peer keeps sending frames without reading the responses")
-        if self._headers is not None or isinstance(frame, frames.HeadersFrame | frames.ContinuationFrame):
+        if self._partial_header_block is not None or isinstance(frame, frames.HeadersFrame | frames.ContinuationFrame):
             self._on_headers(frame)
         elif isinstance(frame, frames.PingFrame):
             if "ACK" not in frame.flags:
                 self.write(frames.PingFrame(0, frame.opaque_data, flags=["ACK"]).serialize())
         elif isinstance(frame, frames.WindowUpdateFrame):
-            self._on_credit(frame.stream_id, frame.window_increment)
+            self._on_window_update(frame.stream_id, frame.window_increment)
         elif isinstance(frame, frames.RstStreamFrame):
             if (call := self.calls.get(frame.stream_id)) is not None:
                 # By RFC 9113, 8.7, REFUSED_STREAM means "not processed". But haproxy 2.6 also sends it for a request
@@ -452,9 +459,9 @@ class Http2Connection(asyncio.Protocol):
             raise Violation("HTTP/2 server push is not allowed")
 
     def _on_headers(self, frame: frames.Frame) -> None:
-        first = self._headers
+        first = self._partial_header_block
         if first is None and isinstance(frame, frames.HeadersFrame):
-            first = self._headers = frame
+            first = self._partial_header_block = frame
         elif first is not None and isinstance(frame, frames.ContinuationFrame) and frame.stream_id == first.stream_id:
             first.data = bytes(first.data) + frame.data
         else:
@@ -462,11 +469,11 @@ class Http2Connection(asyncio.Protocol):
         if len(first.data) > HEADERS_BYTES_MAX:
             raise Violation(f"a header block has more than {HEADERS_BYTES_MAX} bytes")
         if "END_HEADERS" in frame.flags:
-            self._headers = None
+            self._partial_header_block = None
             self._on_header_block(first.stream_id, bytes(first.data), is_last="END_STREAM" in first.flags)
 
     def _on_header_block(self, number: int, block: bytes, *, is_last: bool) -> None:
-        headers = self._unpacker.unpack(block)
+        headers = self._header_decoder.unpack(block)
         if number > self.newest_call:
             self.on_call(number, headers)
             if not is_last:
@@ -474,7 +481,7 @@ class Http2Connection(asyncio.Protocol):
         if (call := self.calls.get(number)) is not None:
             call.receive_headers(headers, is_last=is_last)
 
-    def _on_credit(self, number: int, credit: int) -> None:
+    def _on_window_update(self, number: int, credit: int) -> None:
         owner = self.calls.get(number) if number else self
         if owner is not None:
             owner.window += credit
@@ -496,13 +503,13 @@ class Http2Connection(asyncio.Protocol):
             # RFC 9113, 4.3.1. This side never uses the table, so one update to 0 satisfies all later settings too.
             self._table_size_update = _EMPTY_HEADER_TABLE
         self.write(_SETTINGS_ACK)
-        if not self._has_settings:
-            self._has_settings = True
+        if not self._has_peer_settings:
+            self._has_peer_settings = True
             self.on_ready()
         self.flush()
 
     def _on_go_away(self, last_call: int) -> None:
-        if self._dials:
+        if self._is_client:
             for call in [call for number, call in self.calls.items() if number > last_call]:
                 call.fail("the other side accepts no more calls", is_refused=True)
-        self.retire()
+        self.close_when_idle()

@@ -14,12 +14,18 @@ from raftmq.node.net.interceptor import CallCounts, status_of
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.grpc_call import CREDIT_BYTES, Call
 from raftmq.node.transport.wire.headers import Headers
-from raftmq.node.transport.wire.http2_connection import CALLS_MAX, REFUSED_STREAM, Http2Connection, Pings, Violation
+from raftmq.node.transport.wire.http2_connection import (
+    CALLS_MAX,
+    REFUSED_STREAM,
+    Http2Connection,
+    KeepaliveSettings,
+    Violation,
+)
 
 ARRIVAL_S = 10.0
 """Timeout for a connection's handshake, and for the first message of a call. For a large message it is renewed as long
 as ``CREDIT_BYTES`` arrive in each period."""
-PINGS = Pings(every_s=10.0, misses=2)
+PINGS = KeepaliveSettings(every_s=10.0, misses=2)
 """These pings only free the connections of peers that have vanished."""
 
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -35,7 +41,7 @@ class InboundConnection(Http2Connection):
         self.is_ready = False
         self.request_headers: Headers = {}
         """The headers of the newest call, for `begin` to read."""
-        self._begin = begin
+        self._accept_call = begin
 
     def on_ready(self) -> None:
         self.is_ready = True
@@ -48,7 +54,7 @@ class InboundConnection(Http2Connection):
         if len(self.calls) >= CALLS_MAX:
             self.reset(number, REFUSED_STREAM)
         else:
-            self._begin(self, number, headers.get(":path", ""))
+            self._accept_call(self, number, headers.get(":path", ""))
 
 
 class InboundCall(Call):
@@ -60,16 +66,18 @@ class InboundCall(Call):
         super().__init__(connection, number)
         self._method = method
         self._counts = counts
-        self._has_begun = False
-        self._arrival = connection.loop.call_later(ARRIVAL_S, self._check_arrival, 0)
+        self._has_sent_headers = False
+        self._arrival_timer = connection.loop.call_later(ARRIVAL_S, self._check_arrival_timeout, 0)
 
     def cancel_arrival_timeout(self) -> None:
         """Cancel the arrival timeout, because the first message has arrived or is not needed."""
-        self._arrival.cancel()
+        self._arrival_timer.cancel()
 
-    def _check_arrival(self, received_before: int) -> None:
+    def _check_arrival_timeout(self, received_before: int) -> None:
         if self.received_bytes - received_before >= CREDIT_BYTES:
-            self._arrival = self.connection.loop.call_later(ARRIVAL_S, self._check_arrival, self.received_bytes)
+            self._arrival_timer = self.connection.loop.call_later(
+                ARRIVAL_S, self._check_arrival_timeout, self.received_bytes
+            )
         else:
             self.on_silence()
 
@@ -78,7 +86,7 @@ class InboundCall(Call):
             DeadlineExceeded(f"the request has not arrived within {ARRIVAL_S:g} s", outcome=Outcome.NOT_APPLIED)
         )
 
-    def on_error(self, error: RaftmqError) -> None:
+    def on_unreadable_data(self, error: RaftmqError) -> None:
         self.finish(error)
 
     def on_failure(self, reason: str) -> None:
@@ -86,8 +94,8 @@ class InboundCall(Call):
 
     def begin(self, metadata: bytes = b"") -> None:
         """Send the response headers, unless they were already sent."""
-        if not self._has_begun and self.is_open:
-            self._has_begun = True
+        if not self._has_sent_headers and self.is_open:
+            self._has_sent_headers = True
             self.send_headers(headers.RESPONSE + metadata)
 
     def answer(self, message: bytes) -> None:
@@ -103,8 +111,8 @@ class InboundCall(Call):
             self._counts.add(self._method, "OK")
             trailers = headers.OK
         else:
-            trailers = headers.trailers(status_of(self._method, error, self._counts))
-        self.end(trailers if self._has_begun else headers.RESPONSE + trailers)
+            trailers = headers.pack_trailers(status_of(self._method, error, self._counts))
+        self.end(trailers if self._has_sent_headers else headers.RESPONSE + trailers)
 
 
 @frozen
@@ -125,56 +133,56 @@ class Request(InboundCall):
     ) -> None:
         super().__init__(connection, number, method.name, counts)
         self._spawn = spawn
-        self._served = method
-        self._task: asyncio.Task[None] | None = None
-        self._has_left: asyncio.Event | None = None
+        self._served_method = method
+        self._handler_task: asyncio.Task[None] | None = None
+        self._response_written: asyncio.Event | None = None
 
     def on_message(self, message: bytes) -> None:
-        if self._task is None:
+        if self._handler_task is None:
             self.cancel_arrival_timeout()
-            self._task = self._spawn(self._serve(message))
+            self._handler_task = self._spawn(self._serve(message))
 
     def on_end(self, trailers: Headers) -> None:
-        if self._task is None:
+        if self._handler_task is None:
             self.finish(InvalidArgument("the call ended without a request"))
 
-    def on_error(self, error: RaftmqError) -> None:
-        if self._task is None:
+    def on_unreadable_data(self, error: RaftmqError) -> None:
+        if self._handler_task is None:
             self.finish(error)
         else:  # its first request may have had effects: the status must not claim otherwise
             self.cancel()
-            self._task.cancel()
+            self._handler_task.cancel()
 
     def on_failure(self, reason: str) -> None:
         self.cancel_arrival_timeout()
-        if self._task is not None:
-            self._task.cancel()
+        if self._handler_task is not None:
+            self._handler_task.cancel()
 
     def on_last_sent(self) -> None:
-        self.on_room()
+        self.on_send_queue_drained()
 
-    def on_room(self) -> None:
-        if self._has_left is not None:
-            self._has_left.set()
+    def on_send_queue_drained(self) -> None:
+        if self._response_written is not None:
+            self._response_written.set()
 
-    async def answer_and_drain(self, message: bytes) -> None:
+    async def send_response_and_drain(self, message: bytes) -> None:
         """Send a response and wait until it has been written."""
         self.answer(message)
         if not self.has_room:
             await self._wait_until_written()
 
     async def _wait_until_written(self) -> None:
-        self._has_left = asyncio.Event()
-        await self._has_left.wait()
+        self._response_written = asyncio.Event()
+        await self._response_written.wait()
 
     async def _serve(self, message: bytes) -> None:
         try:
             try:
-                request = self._served.request.FromString(message)
+                request = self._served_method.request.FromString(message)
             except DecodeError:
                 raise InvalidArgument("the request cannot be parsed") from None
             del message
-            response = await self._served.serve(request, self)
+            response = await self._served_method.serve(request, self)
             answer = None if response is None else response.SerializeToString()
         except asyncio.CancelledError:
             self.cancel()

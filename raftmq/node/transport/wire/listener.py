@@ -19,7 +19,7 @@ from typing import Any
 from hyperframe.frame import GoAwayFrame
 
 from raftmq.common.tls.node_credentials import Security
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.net.tcp import ACCEPT_PAUSE_S, listening_sockets, wait_readable
 from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.inbound import InboundConnection
@@ -38,35 +38,35 @@ class Port:
     ) -> None:
         self._security = security
         self._connections_max = connections_max
-        self._begin = begin
-        self._listeners: list[socket.socket] = []
-        self._accepting = BackgroundTasks("peer port")
-        self._sockets = 0
-        self._tasks = BackgroundTasks("peer connection", log_bug)
+        self._accept_call = begin
+        self._listening_sockets: list[socket.socket] = []
+        self._accept_tasks = BackgroundTasks("peer port")
+        self._connection_count = 0
+        self._connection_tasks = BackgroundTasks("peer connection", log_task_failure)
 
     async def listen(self, address: str) -> int:
         """Listen on ``host:port`` and return the port. Raises OSError with the ``errno`` of the failure."""
         host, _, port = address.rpartition(":")
         try:
-            self._listeners = await listening_sockets(host.strip("[]"), int(port))
+            self._listening_sockets = await listening_sockets(host.strip("[]"), int(port))
         except OSError as error:  # report an unknown name as an unavailable address
             number = errno.EADDRNOTAVAIL if isinstance(error, socket.gaierror) else error.errno or errno.EADDRINUSE
             raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
-        for listener in self._listeners:
-            self._accepting.spawn(self._accept(listener))
-        return int(self._listeners[0].getsockname()[1])
+        for listener in self._listening_sockets:
+            self._accept_tasks.spawn(self._accept(listener))
+        return int(self._listening_sockets[0].getsockname()[1])
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run `work` in a task that is cancelled when the port closes."""
-        return self._tasks.spawn(work)
+        return self._connection_tasks.spawn(work)
 
     async def close(self) -> None:
         """Stop listening, and only then close the connections, so that a peer's following probe is refused. This is
         idempotent."""
-        await self._accepting.close()
-        for listener in self._listeners:
+        await self._accept_tasks.close()
+        for listener in self._listening_sockets:
             listener.close()
-        await self._tasks.close()
+        await self._connection_tasks.close()
         await asyncio.sleep(0)  # the connections that they have closed are aborted in the next pass
 
     async def _accept(self, listener: socket.socket) -> None:
@@ -80,17 +80,17 @@ class Port:
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             arrival.setblocking(False)
-            if self._sockets >= self._connections_max:
+            if self._connection_count >= self._connections_max:
                 # Send something first: a silently closed connection counts as proof that this process is dead.
                 _reject_connection(
                     arrival, GoAwayFrame(0).serialize() if self._security.inbound_context() is None else _TLS_ALERT
                 )
                 continue
-            self._sockets += 1
+            self._connection_count += 1
             self.spawn(self._serve(arrival, f"{host.removeprefix('::ffff:')}:{port}"))
 
     async def _serve(self, arrival: socket.socket, address: str) -> None:
-        connection = InboundConnection(address, self._begin)
+        connection = InboundConnection(address, self._accept_call)
         try:
             with suppress(OSError):  # includes TimeoutError and TLS errors
                 async with asyncio.timeout(inbound.ARRIVAL_S):
@@ -99,7 +99,7 @@ class Port:
                 if connection.is_ready:
                     await asyncio.wait((connection.ended,))
         finally:
-            self._sockets -= 1
+            self._connection_count -= 1
             connection.close("this side has closed the connection")
 
     async def _attach_socket(self, arrival: socket.socket, connection: InboundConnection) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
-from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.protocols.amqp import declarations, permissions
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.connections.channel_publisher import PUBLISH, ChannelPublisher, Waiting
@@ -50,21 +50,21 @@ class Channel(BaseChannel):
         self.subscriber = ChannelSubscriber(self)
         self._topology = connection.node.topology
         self._session = connection.session
-        self._backlog: deque[tuple[int, bytes]] = deque()
-        self._code = b""
+        self._unprocessed_frames: deque[tuple[int, bytes]] = deque()
+        self._current_method_id = b""
         """The class and method id of the method being handled."""
-        self._last_queue = ""
+        self._last_declared_queue = ""
 
     # -- frames in ---------------------------------------------------------------------------------------------------
 
     def on_frame(self, kind: int, payload: bytes) -> None:
         if self.busy is not None:
-            self._backlog.append((kind, payload))
-            self.connection.add_unprocessed(len(payload) + FRAME_BYTES)
-        elif (waiting := self._try(kind, payload)) is not None:
-            self.busy = self.connection.spawn(self._wait(waiting))
+            self._unprocessed_frames.append((kind, payload))
+            self.connection.add_unprocessed_bytes(len(payload) + FRAME_BYTES)
+        elif (waiting := self._dispatch_frame(kind, payload)) is not None:
+            self.busy = self.connection.spawn(self._await_and_drain_backlog(waiting))
 
-    def _try(self, kind: int, payload: bytes) -> Waiting:
+    def _dispatch_frame(self, kind: int, payload: bytes) -> Waiting:
         try:
             if not self.is_open:
                 self._handle_while_closing(kind, payload)
@@ -79,8 +79,8 @@ class Channel(BaseChannel):
             return None
 
     def _on_method(self, payload: bytes) -> Waiting:
-        code = self._code = payload[:4]
-        if self.publisher.is_arriving:
+        code = self._current_method_id = payload[:4]
+        if self.publisher.is_message_arriving:
             raise AmqpError(
                 Code.UNEXPECTED_FRAME, "expected a content frame for the message being published, got a method"
             )
@@ -103,7 +103,7 @@ class Channel(BaseChannel):
         elif kind == METHOD and payload[:4] == _CLOSE_OK:
             self.connection.remove(self)
 
-    async def _wait(self, waiting: Waiting) -> None:
+    async def _await_and_drain_backlog(self, waiting: Waiting) -> None:
         try:
             while waiting is not None:
                 try:
@@ -111,16 +111,16 @@ class Channel(BaseChannel):
                 except Exception as error:  # noqa: BLE001  as above
                     self._on_error(error)
                 waiting = None
-                self._send_notices()
-                while self._backlog and waiting is None and self.connection.has(self):
-                    kind, payload = self._backlog.popleft()
-                    self.connection.add_unprocessed(-len(payload) - FRAME_BYTES)
-                    waiting = self._try(kind, payload) or (pause() if must_pause() else None)
+                self._send_deferred_frames()
+                while self._unprocessed_frames and waiting is None and self.connection.has(self):
+                    kind, payload = self._unprocessed_frames.popleft()
+                    self.connection.add_unprocessed_bytes(-len(payload) - FRAME_BYTES)
+                    waiting = self._dispatch_frame(kind, payload) or (pause() if is_budget_exhausted() else None)
         finally:
             self.busy = None
-            backlog = self._backlog
-            self._backlog = deque()
-            self.connection.add_unprocessed(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
+            backlog = self._unprocessed_frames
+            self._unprocessed_frames = deque()
+            self.connection.add_unprocessed_bytes(-sum(len(payload) + FRAME_BYTES for _, payload in backlog))
         for kind, payload in backlog:  # these belong to the next channel with this number
             self.connection.on_frame(kind, self.number, payload)
 
@@ -128,7 +128,7 @@ class Channel(BaseChannel):
         if isinstance(error, RaftmqError):
             error = to_amqp_error(error)
         if isinstance(error, AmqpError):
-            self.close_with(error, self._code)
+            self.close_with(error, self._current_method_id)
         else:
             self.connection.close_after_bug(error)
 
@@ -137,7 +137,7 @@ class Channel(BaseChannel):
             self.connection.close_with(error, method)
         elif self.is_open:
             self.connection.log_error(error)
-            self.send("channel.close", **closing_fields(error, method))
+            self.send("channel.close", **close_method_fields(error, method))
             self.end()
 
     def end(self) -> None:
@@ -217,10 +217,10 @@ class Channel(BaseChannel):
     # -- consuming ---------------------------------------------------------------------------------------------------
 
     def _basic_qos(self, request: request_types.BasicQos) -> None:
-        self.subscriber.set_limit(request)
+        self.subscriber.set_prefetch_limit(request)
 
     def _basic_consume(self, request: request_types.BasicConsume) -> Waiting:
-        request.name = self._queue_name(request.name)
+        request.name = self._resolve_queue_name(request.name)
         return self.subscriber.consume(request)
 
     def _basic_cancel(self, request: request_types.BasicCancel) -> Waiting:
@@ -230,7 +230,7 @@ class Channel(BaseChannel):
         """Ignore ``basic.cancel-ok``, which some clients send after they are notified that their queue was deleted."""
 
     def _basic_get(self, request: request_types.BasicGet) -> Waiting:
-        request.name = self._queue_name(request.name)
+        request.name = self._resolve_queue_name(request.name)
         return self.subscriber.get(request)
 
     def _basic_ack(self, request: request_types.BasicAck) -> None:
@@ -257,9 +257,9 @@ class Channel(BaseChannel):
 
     # -- queues ------------------------------------------------------------------------------------------------------
 
-    def _queue_name(self, given: str) -> str:
+    def _resolve_queue_name(self, given: str) -> str:
         """Resolve the queue name in a request. An empty name means the queue that this channel declared last."""
-        name = _strip_line_breaks(given) or self._last_queue
+        name = _strip_line_breaks(given) or self._last_declared_queue
         if not name:
             raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
         return name
@@ -274,8 +274,8 @@ class Channel(BaseChannel):
             self.reply(request, "queue.declare_ok", name=name, consumers=1)
             return
         if request.passive:
-            name = self._queue_name(request.name)
-            queue = await self._topology.queue(self._session, name, permissions.to_see(vhost.broker_name(name)))
+            name = self._resolve_queue_name(request.name)
+            queue = await self._topology.queue(self._session, name, permissions.to_describe(vhost.broker_name(name)))
         else:
             if self.connection.context.cluster.image.cluster_version < feature_gates.CONSUMER_TIMEOUTS:
                 request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
@@ -293,34 +293,34 @@ class Channel(BaseChannel):
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
                 self.connection.add_exclusive_queue(queue)
-        name = self._last_queue = name or queue.declared.name
+        name = self._last_declared_queue = name or queue.declared.name
         if not request.no_wait or "x-expires" in queue.declared.arguments:
             await self.subscriber.wait_for_dead_letters(queue)
             ready = min(await queue.count(is_use=True), _COUNT_MAX)
             self.reply(request, "queue.declare_ok", name=name, messages=ready, consumers=queues.consumers(queue.key))
 
     async def _queue_bind(self, request: request_types.QueueBind) -> None:
-        await self._bind_queue(request, is_bound=True)
+        await self._bind_or_unbind_queue(request, is_bound=True)
         self.reply(request, "queue.bind_ok")
 
     async def _queue_unbind(self, request: request_types.QueueUnbind) -> None:
-        await self._bind_queue(request, is_bound=False)
+        await self._bind_or_unbind_queue(request, is_bound=False)
         self.send("queue.unbind_ok")
 
-    def _bind_queue(
+    def _bind_or_unbind_queue(
         self, request: request_types.QueueBind | request_types.QueueUnbind, *, is_bound: bool
     ) -> Awaitable[None]:
         if not request.name and not request.key:
-            request.key = self._last_queue
-        request.name, request.source = self._queue_name(request.name), _strip_line_breaks(request.source)
+            request.key = self._last_declared_queue
+        request.name, request.source = self._resolve_queue_name(request.name), _strip_line_breaks(request.source)
         return self._topology.bind(self._session, request, to_queue=True, is_bound=is_bound)
 
     async def _queue_purge(self, request: request_types.QueuePurge) -> None:
-        purged = await self._topology.purge_queue(self._session, self._queue_name(request.name))
+        purged = await self._topology.purge_queue(self._session, self._resolve_queue_name(request.name))
         self.reply(request, "queue.purge_ok", messages=min(purged, _COUNT_MAX))
 
     async def _queue_delete(self, request: request_types.QueueDelete) -> None:
-        name = self._queue_name(request.name)
+        name = self._resolve_queue_name(request.name)
         left = await self._topology.delete_queue(
             self._session, name, if_unused=request.if_unused, if_empty=request.if_empty
         )
@@ -393,7 +393,7 @@ class Channel(BaseChannel):
     }
 
 
-def closing_fields(error: AmqpError, method: bytes) -> dict[str, Any]:
+def close_method_fields(error: AmqpError, method: bytes) -> dict[str, Any]:
     class_id, method_id = struct.unpack(">HH", method.ljust(4, b"\0"))
     return {"code": error.code, "text": str(error), "class_id": class_id, "method_id": method_id}
 

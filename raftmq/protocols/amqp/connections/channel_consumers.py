@@ -26,7 +26,7 @@ from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.streams import stream_arguments
 from raftmq.protocols.amqp.streams.stream_delivery import Stream
 from raftmq.protocols.amqp.wire import field_tables, methods
-from raftmq.protocols.amqp.wire.errors import AmqpError, Code, not_found, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, describe_resource, not_found, precondition_failed
 from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class Consumer:
         """The first bytes of each of its ``basic.deliver`` methods."""
         self.timeout_ms: int = request.arguments.get(CONSUMER_TIMEOUT, 0)
         self.prefetch = subscriber.prefetch
-        self._limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
+        self._prefetch_limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
         self._subscriber = subscriber
         self.no_ack = request.no_ack
 
@@ -73,7 +73,9 @@ class Consumer:
         if not self.is_started or not subscriber.connection.takes_messages:
             return 0
         shared = subscriber.limit - subscriber.unsettled
-        credit = UNACKNOWLEDGED_MAX if self.no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
+        credit = (
+            UNACKNOWLEDGED_MAX if self.no_ack and shared > 0 else min(self._prefetch_limit - self.unsettled, shared)
+        )
         return min(credit, subscriber.connection.quota_credit) if subscriber.quotas.active else credit
 
     def is_busy(self) -> bool:
@@ -95,7 +97,7 @@ class ChannelSubscriber:
         self.connection = channel.connection
         self._node = channel.connection.node
         self._vhost = channel.connection.session.vhost
-        self._counts = self._node.context.messages
+        self._message_counts = self._node.context.messages
         self.quotas = self._node.context.calls.quotas
         self.prefetch = 0
         """The prefetch limit of each new consumer, or 0 for no limit."""
@@ -108,25 +110,26 @@ class ChannelSubscriber:
         """Settlements that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.touched: QueueSet[Queue] = QueueSet()
         """Queues with settlements that may not be durable yet."""
-        self._dead_lettering: QueueSet[Queue] = QueueSet()
+        self._dead_lettering_queues: QueueSet[Queue] = QueueSet()
         """Queues whose dead letters may still be in flight."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
-        self._acknowledged: list[Unacknowledged] = []
-        self._timer = AcknowledgementTimer(
+        self._buffered_acks: list[Unacknowledged] = []
+        self._consumer_timeout_timer = AcknowledgementTimer(
             channel.connection.flow,
             lambda: (
-                (at, self._timeout_ms(queue, consumer)) for queue, consumer, _, at in self.unacknowledged_messages()
+                (at, self._consumer_timeout_ms(queue, consumer))
+                for queue, consumer, _, at in self.unacknowledged_messages()
             ),
             channel.close_with,
         )
-        self._tag = 0
-        self._turn = 0
-        self._to_feed: dict[Queue, None] = {}
+        self._last_delivery_tag = 0
+        self._first_queue_index = 0
+        self._queues_with_new_credit: dict[Queue, None] = {}
         """The queues of the consumers that have gained credit since the last round of deliveries."""
 
     # -- consumers ---------------------------------------------------------------------------------------------------
 
-    def set_limit(self, request: request_types.BasicQos) -> None:
+    def set_prefetch_limit(self, request: request_types.BasicQos) -> None:
         if request.size:
             raise AmqpError(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({request.size})")
         if request.is_shared:
@@ -149,9 +152,11 @@ class ChannelSubscriber:
         )
         priority = consumer_priority(request.arguments, request.name, self._vhost)
         queues = self._node.queues
-        start_reader = await self._stream_start(queue, request) if isinstance(queue, Stream) else None
-        queue = queue or self._reply_queue(request)
-        in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name, self._vhost)} in exclusive use")
+        start_reader = await self._prepare_stream_consumer(queue, request) if isinstance(queue, Stream) else None
+        queue = queue or self._create_reply_queue(request)
+        in_use = AmqpError(
+            Code.ACCESS_REFUSED, f"{describe_resource('queue', request.name, self._vhost)} in exclusive use"
+        )
         if queues.is_in_exclusive_use(queue) or (request.exclusive and queues.consumers(queue.key)):
             raise in_use
         if not self._channel.is_open:
@@ -176,22 +181,26 @@ class ChannelSubscriber:
         permission = permissions.to_read(self._vhost.broker_name(name))
         return await self._node.topology.queue(self.connection.session, name, permission, only_stream=only_stream)
 
-    async def _stream_start(self, stream: Stream, request: request_types.BasicConsume) -> Callable[[Consumer], None]:
+    async def _prepare_stream_consumer(
+        self, stream: Stream, request: request_types.BasicConsume
+    ) -> Callable[[Consumer], None]:
         """Validate a stream's new consumer, and fix its offset before ``basic.consume-ok``, so that it gets every later
         message. Return the function that starts its deliveries.
         """
-        name = resource_name("stream", request.name, self._vhost)
+        name = describe_resource("stream", request.name, self._vhost)
         now_ms = self._node.context.view.local_partitions.wall_ms()
         subscription = stream_arguments.parse_subscription(request.arguments, name, now_ms)
         if not self.prefetch:
             raise precondition_failed(f"consumer prefetch count is not set for {name}")
         if request.no_ack:
             raise AmqpError(Code.NOT_IMPLEMENTED, f"automatic acknowledgement is not supported by {name}")
-        offset = await stream.start_of(subscription)
-        self.connection.session.require(permissions.to_read(stream.key))  # the ACLs may have changed meanwhile
+        offset = await stream.resolve_start_offset(subscription)
+        self.connection.session.require_permissions(
+            permissions.to_read(stream.key)
+        )  # the ACLs may have changed meanwhile
         return partial(stream.start_reader, subscription=subscription, offset=offset)
 
-    def _reply_queue(self, request: request_types.BasicConsume) -> Queue:
+    def _create_reply_queue(self, request: request_types.BasicConsume) -> Queue:
         if not request.no_ack:
             raise precondition_failed("reply consumer cannot acknowledge")
         if self._channel.reply_queue:
@@ -204,13 +213,13 @@ class ChannelSubscriber:
 
     async def cancel(self, request: request_types.BasicCancel) -> None:
         if (consumer := self.consumers.get(request.tag)) is not None:
-            self._remove(consumer)
+            self._remove_consumer(consumer)
             consumer.queue.deliver_ready()  # another consumer may now be the active one
             if not consumer.queue.declared.exclusive:
                 await self._node.gossip.sync()
         self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
 
-    def _remove(self, consumer: Consumer) -> None:
+    def _remove_consumer(self, consumer: Consumer) -> None:
         del self.consumers[consumer.tag]
         if local_name(consumer.queue.key).startswith(REPLIES):
             self._channel.reply_queue = b""
@@ -223,13 +232,13 @@ class ChannelSubscriber:
         The notification follows the reply to the method that caused it, which amqplib relies on.
         """
         del self.consumers[consumer.tag]
-        if consumer.is_started and self.connection.can("consumer_cancel_notify"):
+        if consumer.is_started and self.connection.has_client_capability("consumer_cancel_notify"):
             self._channel.send_when_idle("basic.cancel", tag=consumer.tag, no_wait=True)
 
     def reauthorize(self) -> None:
         """Raise RaftmqError if the user may no longer read the queue of one of the consumers."""
         session = self.connection.session
-        session.require(
+        session.require_permissions(
             *(
                 permissions.to_read(consumer.queue.key)
                 for consumer in self.consumers.values()
@@ -268,7 +277,7 @@ class ChannelSubscriber:
         content = methods.content_frames
         waiting = self._unacknowledged
         too_late = self._close_after_late_ack
-        tag = self._tag
+        tag = self._last_delivery_tag
         frames = []
         now = self.connection.activity.now()
         for message in messages:
@@ -284,11 +293,11 @@ class ChannelSubscriber:
             if not queue.keeps_content:
                 message.envelope = NO_ENVELOPE
                 message.body = b""
-        self._tag = tag
-        self._counts["delivered"] += len(messages)
+        self._last_delivery_tag = tag
+        self._message_counts["delivered"] += len(messages)
         self.connection.activity.delivered += len(messages)
-        if not no_ack and (timeout_ms := self._timeout_ms(queue, consumer)):
-            self._timer.check_at(now + timeout_ms / 1000)
+        if not no_ack and (timeout_ms := self._consumer_timeout_ms(queue, consumer)):
+            self._consumer_timeout_timer.schedule_check(now + timeout_ms / 1000)
         if no_ack:
             self.touched.add(queue)
             queue.settle(Settlement.ACK, messages)
@@ -297,7 +306,7 @@ class ChannelSubscriber:
             self.unsettled += len(messages)
         self.connection.write_message(b"".join(frames), len(frames))
 
-    def _timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
+    def _consumer_timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
         """Return the consumer timeout: the consumer's, or else the queue's, or else the cluster's. 0 means none."""
         consumer_timeout_ms = 0 if consumer is None else consumer.timeout_ms
         return (
@@ -326,16 +335,16 @@ class ChannelSubscriber:
         if self.held is not None or (delivery := self._unacknowledged.pop(tag, None)) is None:
             self.settle(Settlement.ACK, tag, multiple=False)
             return
-        if not self._acknowledged:
+        if not self._buffered_acks:
             asyncio.get_running_loop().call_soon(self.flush_acks)
-        self._acknowledged.append(delivery)
+        self._buffered_acks.append(delivery)
 
     def flush_acks(self) -> None:
         """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
-        if self._acknowledged:
-            acknowledged = self._acknowledged
-            self._acknowledged = []
-            self._settle(Settlement.ACK, acknowledged)
+        if self._buffered_acks:
+            acknowledged = self._buffered_acks
+            self._buffered_acks = []
+            self._settle_in_queues(Settlement.ACK, acknowledged)
 
     def settle(self, settlement: Settlement, tag: int, *, multiple: bool) -> None:
         waiting = self._unacknowledged
@@ -348,11 +357,11 @@ class ChannelSubscriber:
         )
         settled = {delivery_tag: waiting.pop(delivery_tag) for delivery_tag in tags}
         if self.held is None:
-            self._settle(settlement, settled.values())
+            self._settle_in_queues(settlement, settled.values())
         else:
             self.held.append((settlement, settled))
 
-    def _settle(self, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
+    def _settle_in_queues(self, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
         for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
             messages = [message for _, _, message, _ in run]
             if consumer is not None:
@@ -360,11 +369,11 @@ class ChannelSubscriber:
                     self.resume_all()
                 consumer.unsettled -= len(messages)
                 self.unsettled -= len(messages)
-                self._resume(consumer)
-            self._counts[_COUNTED[settlement]] += len(messages)
+                self._resume_consumer(consumer)
+            self._message_counts[_COUNTED[settlement]] += len(messages)
             self.touched.add(queue)
             if settlement is Settlement.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
-                self._dead_lettering.add(queue)
+                self._dead_lettering_queues.add(queue)
             queue.settle(settlement, messages)
 
     def _close_after_late_ack(self) -> None:
@@ -384,27 +393,27 @@ class ChannelSubscriber:
         them.
         """
         for consumer in self.consumers.values():
-            self._resume(consumer)
+            self._resume_consumer(consumer)
 
-    def _resume(self, consumer: Consumer) -> None:
+    def _resume_consumer(self, consumer: Consumer) -> None:
         """Put a consumer back into its queue's round-robin order, and schedule deliveries for the next event loop
         iteration, so that frames that arrived together trigger them only once.
         """
         consumer.queue.consumers.resume(consumer)
-        if not self._to_feed:
+        if not self._queues_with_new_credit:
             asyncio.get_running_loop().call_soon(
                 self.connection.flow.call, self._deliver_from_queues, WorkClass.RELEASING
             )
-        self._to_feed[consumer.queue] = None
+        self._queues_with_new_credit[consumer.queue] = None
 
     def _deliver_from_queues(self) -> None:
         """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
         going first, because one queue may use up the channel's whole prefetch limit.
         """
-        queues = list(self._to_feed)
-        self._to_feed = {}
-        self._turn = (self._turn + 1) % len(queues)
-        for queue in queues[self._turn :] + queues[: self._turn]:
+        queues = list(self._queues_with_new_credit)
+        self._queues_with_new_credit = {}
+        self._first_queue_index = (self._first_queue_index + 1) % len(queues)
+        for queue in queues[self._first_queue_index :] + queues[: self._first_queue_index]:
             queue.deliver_ready()
 
     async def wait_for_dead_letters(self, wanted: Queue) -> None:
@@ -412,8 +421,8 @@ class ChannelSubscriber:
 
         The client then finds them if they are routed to the queue `wanted`.
         """
-        for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
-            self._dead_lettering.discard(queue)
+        for queue in [queue for queue in self._dead_lettering_queues if queue is not wanted]:
+            self._dead_lettering_queues.discard(queue)
             await queue.wait_for_dead_letters()
 
     async def flush(self) -> None:
@@ -430,7 +439,7 @@ class ChannelSubscriber:
         held = self.held
         self.held = []
         for settlement, settled in held:
-            self._settle(settlement, settled.values())
+            self._settle_in_queues(settlement, settled.values())
 
     def roll_back(self) -> None:
         if self.held:
@@ -443,14 +452,14 @@ class ChannelSubscriber:
     def requeue_all(self) -> None:
         waiting = self._unacknowledged
         self._unacknowledged = OrderedDict()
-        self._settle(Settlement.REQUEUE, waiting.values())
+        self._settle_in_queues(Settlement.REQUEUE, waiting.values())
 
     def end(self) -> None:
-        self._timer.cancel()
+        self._consumer_timeout_timer.cancel()
         self.flush_acks()
         queues = dict.fromkeys(consumer.queue for consumer in self.consumers.values())
         while self.consumers:
-            self._remove(next(reversed(self.consumers.values())))
+            self._remove_consumer(next(reversed(self.consumers.values())))
         self.roll_back()
         self.requeue_all()
         for queue in queues:

@@ -22,8 +22,8 @@ from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.errors import (
     AmqpError,
     Code,
+    describe_resource,
     precondition_failed,
-    resource_name,
     syntax_error,
     to_amqp_error,
 )
@@ -52,43 +52,43 @@ class ChannelPublisher:
         self.held: list[tuple[Route, Envelope, bytes, bool, int]] | None = None
         """Routed messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
         self.arriving_since_s: float | None = None
-        self._method = self._header = b""
-        self._is_arriving = False
+        self._last_publish_method = self._header = b""
+        self._is_message_arriving = False
         self._body_bytes_left: int | None = None
         """The bytes of the body that are still to come. It is None while the content header is expected."""
-        self._size = 0
+        self._reserved_bytes = 0
         """The memory that is reserved for the arriving message."""
-        self._body: list[bytes] = []
+        self._body_parts: list[bytes] = []
         self._envelope: Envelope = NO_ENVELOPE
         self._is_mandatory = False
-        self._keys: Sequence[str] = ()
+        self._extra_routing_keys: Sequence[str] = ()
         """The additional routing keys of `_envelope`."""
-        self._allowed_in = -1
+        self._authorized_at_version = -1
         """The metadata version in which the client was last authorized to publish `_envelope`."""
         self._unconfirmed: deque[Receipt] = deque()
-        self._confirmed = 0
-        self._is_confirming = False
-        self._progress = OperationCounter()
-        self._failures = 0
+        self._last_confirmed_tag = 0
+        self._is_confirm_scheduled = False
+        self._publish_counter = OperationCounter()
+        self._failure_count = 0
 
     # -- frames ------------------------------------------------------------------------------------------------------
 
     @property
-    def is_arriving(self) -> bool:
+    def is_message_arriving(self) -> bool:
         """Whether a message is partly received, so that the next frame must be its content header or body."""
-        return self._is_arriving
+        return self._is_message_arriving
 
     def on_method(self, payload: bytes) -> None:
-        if payload != self._method:
+        if payload != self._last_publish_method:
             if methods.decode(payload)[1].immediate:
                 raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
-            self._method = payload
+            self._last_publish_method = payload
             self._header = b""
-        self._is_arriving = True
+        self._is_message_arriving = True
         self._body_bytes_left = None
 
     def on_header(self, payload: bytes) -> Waiting:
-        if not self._is_arriving or self._body_bytes_left is not None or payload[:2] != PUBLISH[:2]:
+        if not self._is_message_arriving or self._body_bytes_left is not None or payload[:2] != PUBLISH[:2]:
             raise AmqpError(Code.UNEXPECTED_FRAME, "a content header must have class basic and follow basic.publish")
         if len(payload) < 14:
             raise syntax_error("the content header frame is truncated")
@@ -96,30 +96,30 @@ class ChannelPublisher:
         if (written := payload[12:]) != self._header:
             self._read_envelope(written)
         if size > LARGE_BYTES:
-            self._check_large(size)
+            self._check_large_message(size)
         size += len(written) + MESSAGE_BYTES
         if self.held is not None:
             self._memory.admit_to_transaction(size)
-        self._size = size
-        self._memory.announce(size)
+        self._reserved_bytes = size
+        self._memory.count_arriving_message(size)
         return None if self._body_bytes_left else self._on_body_complete(b"")
 
     def _read_envelope(self, written: bytes) -> None:
-        method = self._method
+        method = self._last_publish_method
         self._header = b""
         key_at = 7 + method[6]
         end = key_at + 1 + method[key_at]
         envelope = Envelope(method[6:end], written)
-        if envelope.route != self._envelope.route or self._keys:
-            self._allowed_in = -1
+        if envelope.route != self._envelope.route or self._extra_routing_keys:
+            self._authorized_at_version = -1
         self._is_mandatory = bool(method[end] & _MANDATORY)
-        self._keys = ()
+        self._extra_routing_keys = ()
         if envelope.headers and (keys := envelope.extra_routing_keys("CC", "BCC")):
-            self._keys = keys
-            self._allowed_in = -1
+            self._extra_routing_keys = keys
+            self._authorized_at_version = -1
         if "BCC" in envelope.headers:
             envelope = envelope.with_changes(headers={"BCC": None})
-        envelope = x_death.from_client(envelope)
+        envelope = x_death.mark_history_untrusted(envelope)
         user = envelope.properties.get("user_id")
         login = self._connection.session.login
         if user is not None and user != login.encode():
@@ -133,58 +133,66 @@ class ChannelPublisher:
             self._envelope = envelope
             self._header = written
 
-    def _check_large(self, size: int) -> None:
+    def _check_large_message(self, size: int) -> None:
         if size > (most := self._context.limits.max_message_bytes):
             raise precondition_failed(f"message size {size} is larger than configured max size {most}")
         self._authorize()
         self.arriving_since_s = asyncio.get_running_loop().time()
 
     def on_body(self, payload: bytes) -> Waiting:
-        if not self._is_arriving or self._body_bytes_left is None:
+        if not self._is_message_arriving or self._body_bytes_left is None:
             raise AmqpError(Code.UNEXPECTED_FRAME, "a content body frame must follow a content header")
         self._body_bytes_left -= len(payload)
         if self._body_bytes_left < 0:
             raise AmqpError(Code.FRAME_ERROR, "the message body is longer than the size in its content header")
         if self._body_bytes_left:
             if payload:
-                self._body.append(payload)
+                self._body_parts.append(payload)
             return None
-        if self._body:
-            payload = b"".join((*self._body, payload))
-            self._body = []
+        if self._body_parts:
+            payload = b"".join((*self._body_parts, payload))
+            self._body_parts = []
         return self._on_body_complete(payload)
 
     # -- routing -----------------------------------------------------------------------------------------------------
 
     def _on_body_complete(self, body: bytes) -> Waiting:
-        if self._allowed_in != self._context.cluster.image.version:
+        if self._authorized_at_version != self._context.cluster.image.version:
             self._authorize()
-        size = self._size
-        self._size = 0
-        self._is_arriving = False
+        size = self._reserved_bytes
+        self._reserved_bytes = 0
+        self._is_message_arriving = False
         self.arriving_since_s = None
-        return self._publish(self._envelope, self._keys, body, self._is_mandatory, size)
+        return self._publish(self._envelope, self._extra_routing_keys, body, self._is_mandatory, size)
 
     def _authorize(self) -> None:
         envelope = self._envelope
         session = self._connection.session
         if exchange := envelope.exchange:
-            session.require_counted(permissions.to_publish(self._vhost.broker_name(exchange)))
+            session.require_and_count_denial(permissions.to_publish(self._vhost.broker_name(exchange)))
         else:
-            required = [permissions.to_write(self._vhost.broker_name(key)) for key in (envelope.key, *self._keys)]
-            session.require_counted(*required)
-            if not envelope.key or session.is_secret_name(required[0].queue):  # a reply needs no ACL of its own
+            required = [
+                permissions.to_write(self._vhost.broker_name(key)) for key in (envelope.key, *self._extra_routing_keys)
+            ]
+            session.require_and_count_denial(*required)
+            if not envelope.key or session.is_unguessable_queue_name(
+                required[0].queue
+            ):  # a reply needs no ACL of its own
                 session.require_any_permission()
-        self._allowed_in = self._context.cluster.image.version
+        self._authorized_at_version = self._context.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:
         route = self._node.routes.route_locally(self._vhost, envelope, keys)
-        if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
-            return self._publish_later(envelope, keys, body, is_mandatory, size)
-        self._send_to_queues(route, envelope, body, is_mandatory, size)
+        if (
+            route is None
+            or self._context.calls.quotas.active
+            or (route.fills_memory and self._context.is_transient_memory_full)
+        ):
+            return self._throttle_and_publish(envelope, keys, body, is_mandatory, size)
+        self._send_or_hold_until_commit(route, envelope, body, is_mandatory, size)
         return None
 
-    async def _publish_later(
+    async def _throttle_and_publish(
         self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int
     ) -> None:
         routes = self._node.routes
@@ -194,48 +202,50 @@ class ChannelPublisher:
                 self._vhost, envelope, keys
             )
             if self.held is None:
-                await self._wait_for_transient_queues(route)
+                await self._wait_for_queue_memory(route)
         except BaseException:
-            self._memory.discard(size)
+            self._memory.discard_arriving_message(size)
             raise
-        self._send_to_queues(route, envelope, body, is_mandatory, size)
+        self._send_or_hold_until_commit(route, envelope, body, is_mandatory, size)
 
-    async def _wait_for_transient_queues(self, route: Route) -> None:
-        if route.fills_memory and self._context.is_memory_full:
+    async def _wait_for_queue_memory(self, route: Route) -> None:
+        if route.fills_memory and self._context.is_transient_memory_full:
             with self._connection.block_reading("this node's transient queues have reached their memory limit"):
-                await self._context.until_queues_have_room()
+                await self._context.wait_for_queue_memory()
 
-    def _send_to_queues(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+    def _send_or_hold_until_commit(
+        self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int
+    ) -> None:
         """Send a message to its queues. As in RabbitMQ, a transaction uses the route computed at publish time, not at
         commit."""
         if route.is_internal:
-            self._memory.discard(size)
+            self._memory.discard_arriving_message(size)
             raise AmqpError(
                 Code.ACCESS_REFUSED,
-                f"cannot publish to internal {resource_name('exchange', envelope.exchange, self._vhost)}",
+                f"cannot publish to internal {describe_resource('exchange', envelope.exchange, self._vhost)}",
             )
         if route.rejection:
-            self._memory.discard(size)
+            self._memory.discard_arriving_message(size)
             raise AmqpError(Code.PRECONDITION_FAILED, route.rejection)
         if self.held is None:
-            self._put(route, envelope, body, is_mandatory, size)
+            self._put_in_queues(route, envelope, body, is_mandatory, size)
         elif self._channel.is_open:
             self.held.append((route, envelope, body, is_mandatory, size))
-            self._memory.keep_uncommitted(size)
+            self._memory.add_uncommitted_bytes(size)
         else:
-            self._memory.discard(size)
+            self._memory.discard_arriving_message(size)
 
-    def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+    def _put_in_queues(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         if is_mandatory and route.deleted_keys and not envelope.raw_exchange:
             # Other messages still go to the topic: a queue's deletion must not silently cut off its other readers.
-            route = self._node.routes.without_deleted(route)
-        self._connection.send_on(size)
+            route = self._node.routes.without_deleted_queues(route)
+        self._connection.mark_message_in_flight(size)
         receipt = Receipt(self._on_receipt, size)
-        self._progress.begun += 1
+        self._publish_counter.begun += 1
         if self.confirms:
             self._unconfirmed.append(receipt)
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
-        if is_held := delay_ms and self._node.delayed.can_hold:
+        if is_held := delay_ms and self._node.delayed.can_use_holding_queues:
             self._node.delayed.store_until_due(self._vhost, route, envelope, body, receipt)
         else:
             for target in route.targets:
@@ -245,7 +255,9 @@ class ChannelPublisher:
         if is_mandatory and not route.targets:
             code = Code.NO_ROUTE
             exchange = envelope.route[1 : 1 + envelope.route[0]]
-            why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
+            why = methods.encode(
+                "basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_routing_key
+            )
             self._channel.send_content(why, x_death.without_death_marker(envelope).written, body)
         receipt.complete_part()
 
@@ -256,66 +268,66 @@ class ChannelPublisher:
         return len(self._unconfirmed)
 
     def _on_receipt(self, receipt: Receipt) -> None:
-        self._connection.release_message(receipt.size)
-        self._progress.advance_to(self._progress.ended + 1)
+        self._connection.release_message_memory(receipt.size)
+        self._publish_counter.advance_to(self._publish_counter.ended + 1)
         if (error := receipt.error) is not None:
             if isinstance(error, UnknownTopic):
                 receipt.error = None  # the queue was deleted, and the message with it
             else:
                 self._context.messages["refused"] += 1
-                self._failures += 1
+                self._failure_count += 1
                 if not isinstance(error, QueueFull | OverflowDropped | Unavailable):
                     self._channel.close_with(to_amqp_error(error), PUBLISH)
-        if self._unconfirmed and not self._is_confirming:
-            self._is_confirming = True
-            asyncio.get_running_loop().call_soon(self._confirm)
+        if self._unconfirmed and not self._is_confirm_scheduled:
+            self._is_confirm_scheduled = True
+            asyncio.get_running_loop().call_soon(self._send_confirms)
 
-    def _confirm(self) -> None:
-        self._is_confirming = False
+    def _send_confirms(self) -> None:
+        self._is_confirm_scheduled = False
         waiting = self._unconfirmed
         while waiting and not waiting[0].left:
-            first = self._confirmed + 1
+            first = self._last_confirmed_tag + 1
             is_refused = waiting[0].error is not None
             while waiting and not waiting[0].left and (waiting[0].error is not None) == is_refused:
                 waiting.popleft()
-                self._confirmed += 1
+                self._last_confirmed_tag += 1
             name = "basic.nack" if is_refused else "basic.ack"
-            self._channel.send(name, tag=self._confirmed, multiple=self._confirmed > first)
+            self._channel.send(name, tag=self._last_confirmed_tag, multiple=self._last_confirmed_tag > first)
 
     async def flush(self) -> None:
         """Wait until all published messages have reached their queues and are confirmed. Do not publish meanwhile."""
-        await self._progress.wait_until_caught_up()
-        self._confirm()
+        await self._publish_counter.wait_until_caught_up()
+        self._send_confirms()
 
     # -- transactions and closing ------------------------------------------------------------------------------------
 
     async def commit(self) -> None:
         """Publish the transaction's messages in order. Raise AmqpError if a queue rejects one."""
         assert self.held is not None
-        failures = self._failures
+        failures = self._failure_count
         held = self.held
         held.reverse()
         while held:
-            await self._wait_for_transient_queues(held[-1][0])
+            await self._wait_for_queue_memory(held[-1][0])
             if held:  # The channel may have closed meanwhile.
                 route, envelope, body, is_mandatory, size = held.pop()
-                self._memory.keep_uncommitted(-size)
-                self._put(self._node.routes.refresh_route(route), envelope, body, is_mandatory, size)
+                self._memory.add_uncommitted_bytes(-size)
+                self._put_in_queues(self._node.routes.refresh_route(route), envelope, body, is_mandatory, size)
         await self.flush()
-        if self._failures > failures:
+        if self._failure_count > failures:
             raise precondition_failed("partial tx completion")
 
     def roll_back(self) -> None:
         if self.held:
             size = sum(message[-1] for message in self.held)
-            self._memory.keep_uncommitted(-size)
-            self._memory.discard(size)
+            self._memory.add_uncommitted_bytes(-size)
+            self._memory.discard_arriving_message(size)
             self.held.clear()
 
     def end(self) -> None:
         self.roll_back()
-        self._memory.discard(self._size)
-        self._size = 0
-        self._body = []
-        self._is_arriving = False
+        self._memory.discard_arriving_message(self._reserved_bytes)
+        self._reserved_bytes = 0
+        self._body_parts = []
+        self._is_message_arriving = False
         self.arriving_since_s = None

@@ -21,8 +21,8 @@ from raftmq.common.auth.audit import client_address
 from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.load_history import Client
-from raftmq.node.scheduling.scheduler import WorkClass, collect_wait_s, must_pause
-from raftmq.protocols.amqp.connections.channel import Channel, closing_fields
+from raftmq.node.scheduling.scheduler import WorkClass, collect_wait_s, is_budget_exhausted
+from raftmq.protocols.amqp.connections.channel import Channel, close_method_fields
 from raftmq.protocols.amqp.connections.channel_consumers import UNACKNOWLEDGED_MAX
 from raftmq.protocols.amqp.connections.connection_channel_base import BaseChannel, BaseConnection
 from raftmq.protocols.amqp.connections.consumer_stats import AmqpActivity
@@ -93,52 +93,52 @@ class AmqpConnection(BaseConnection):
         self.channels: dict[int, Channel] = {}
         self.ending: asyncio.Task[None] | None = None
         self._registry = registry
-        self._rejected = rejected
+        self._rejected_connections = rejected
         self._is_rejected = False
         self._channels_max = CHANNELS_MAX
-        self._variables = contextvars.Context()
-        self._arrived = b""
+        self._context_variables = contextvars.Context()
+        self._unparsed_input = b""
         self._is_parsing = False
-        """Whether `_arrived` waits for its turn, or is being parsed."""
-        self._is_cut_short = False
+        """Whether `_unparsed_input` waits for its turn, or is being parsed."""
+        self._is_parsing_preempted = False
         """Whether the turn has ended before the parsing."""
-        self._expected: str | None = None
+        self._next_handshake_method: str | None = None
         """The next handshake method. It is None before the protocol header, and empty while it is the server's turn."""
         self._is_open = self._is_closing = self._is_garbled = self._is_throttled = False
-        self._client: dict[str, Any] = {}
+        self._client_capabilities: dict[str, Any] = {}
         self._queues: QueueSet[MemoryQueue] = QueueSet()
-        self._heartbeat_s = 0
-        self._heard_s = 0.0
+        self._heartbeat_interval_s = 0
+        self._last_received_s = 0.0
         self._handshake_since_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         peer = peer_of(transport)
-        self._variables.run(client_address.set, peer.host)  # for the audit log
+        self._context_variables.run(client_address.set, peer.host)  # for the audit log
         self.session = AmqpSession(self.context, peer.host, peer.caller, accepts_passwords=peer.accepts_passwords)
         self.activity = AmqpActivity(
-            transport, self._close_for, lambda: self.session.caller.name, self.channels.values()
+            transport, self._force_close, lambda: self.session.caller.name, self.channels.values()
         )
         self.flow.client = Client(self.session.quota_principal, self.activity.label)
         self._transport.set_write_buffer_limits(WRITE_BYTES)
-        self._is_rejected = self._registry.is_full and not self._rejected.is_full
+        self._is_rejected = self._registry.is_full and not self._rejected_connections.is_full
         if self._is_rejected:
             self._registry.log_rejection(peer.host)
-        if (self._rejected if self._is_rejected else self._registry).admit(self, peer.host):
+        if (self._rejected_connections if self._is_rejected else self._registry).admit(self, peer.host):
             self._handshake_since_s = asyncio.get_running_loop().time()
-            self._set_timer(HANDSHAKE_S, self._check_handshake)
+            self._set_timer(HANDSHAKE_S, self._check_handshake_timeout)
 
-    def _check_handshake(self) -> None:
+    def _check_handshake_timeout(self) -> None:
         if left_s := self.flow.time_left_s(HANDSHAKE_S, self._handshake_since_s):
-            self._set_timer(left_s, self._check_handshake)
+            self._set_timer(left_s, self._check_handshake_timeout)
         else:
             self.abort()
 
     def abort(self) -> None:
         self._transport.abort()
 
-    def _close_for(self, reason: str) -> None:
+    def _force_close(self, reason: str) -> None:
         self.close_with(AmqpError(Code.CONNECTION_FORCED, reason))
 
     def _set_timer(self, delay_s: float, action: Any) -> None:
@@ -147,32 +147,32 @@ class AmqpConnection(BaseConnection):
         self._timer = None if self.is_lost else asyncio.get_running_loop().call_later(delay_s, action)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self.context.spawn(work, self.flow, variables=self._variables.copy())
+        return self.context.spawn(work, self.flow, variables=self._context_variables.copy())
 
     # -- frames in ---------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         if self._is_garbled:
             return
-        self._heard_s = asyncio.get_running_loop().time()
-        self._arrived += data
-        self.parse_on()
+        self._last_received_s = asyncio.get_running_loop().time()
+        self._unparsed_input += data
+        self.resume_parsing()
 
-    def parse_on(self) -> None:
+    def resume_parsing(self) -> None:
         if not self._is_parsing:
             self._is_parsing = True
             self.flow.call(self._parse, WorkClass.RELEASING)  # acknowledgements and heartbeats are among the frames
         if self._is_parsing:
-            self.set_unparsed(len(self._arrived))
+            self.set_unparsed_bytes(len(self._unparsed_input))
 
     def _parse(self) -> None:
         """Handle the frames that have arrived, as far as this turn allows."""
-        data = self._arrived
-        self._is_cut_short = False
+        data = self._unparsed_input
+        self._is_parsing_preempted = False
         try:
-            at = 0 if self._expected is not None else self._check_protocol_header(data)
-            if self._expected is not None:
-                at = self._variables.run(self._handle_frames, data, at)
+            at = 0 if self._next_handshake_method is not None else self._check_protocol_header(data)
+            if self._next_handshake_method is not None:
+                at = self._context_variables.run(self._handle_frames, data, at)
         except AmqpError as error:
             self._is_garbled, data, at = True, b"", 0  # the start of the next frame is unknown
             self.close_with(error)
@@ -181,24 +181,26 @@ class AmqpConnection(BaseConnection):
             data = b""
             at = 0
             self.close_after_bug(error)
-        self._arrived = data[at:]
-        self._is_parsing = self._is_cut_short
+        self._unparsed_input = data[at:]
+        self._is_parsing = self._is_parsing_preempted
         if self._is_parsing:
             self.flow.defer(self._parse, WorkClass.RELEASING)
         elif self.is_lost:
             self._on_connection_lost()
-        self.set_unparsed(len(self._arrived) if self._is_parsing else 0)
+        self.set_unparsed_bytes(len(self._unparsed_input) if self._is_parsing else 0)
 
     def _check_protocol_header(self, data: bytes) -> int:
         if not PROTOCOL.startswith(data[: len(PROTOCOL)]):
             self._is_garbled = True
             self.write(PROTOCOL)
-            self._close()
+            self._flush_and_close_socket()
         elif len(data) >= len(PROTOCOL):
-            self._expected = "connection.start_ok"
+            self._next_handshake_method = "connection.start_ok"
             properties = _SERVER | {"cluster_name": self.context.cluster.cluster_name}
-            mechanisms = " ".join(self.session.mechanisms).encode()
-            self._send("connection.start", minor=9, properties=properties, mechanisms=mechanisms, locales=b"en_US")
+            mechanisms = " ".join(self.session.sasl_mechanisms).encode()
+            self._send_method(
+                "connection.start", minor=9, properties=properties, mechanisms=mechanisms, locales=b"en_US"
+            )
             return len(PROTOCOL)
         return 0
 
@@ -218,8 +220,8 @@ class AmqpConnection(BaseConnection):
             end = at + 7 + size
             if end >= length:
                 break
-            if kind == METHOD and at > first and must_pause():
-                self._is_cut_short = True
+            if kind == METHOD and at > first and is_budget_exhausted():
+                self._is_parsing_preempted = True
                 break
             if kind == HEARTBEAT and number:
                 raise AmqpError(Code.UNEXPECTED_FRAME, f"heartbeats must use channel 0, not channel {number}")
@@ -237,11 +239,11 @@ class AmqpConnection(BaseConnection):
         try:
             if self._is_closing or self.ending is not None:
                 if not number and self._is_closing and code == _CLOSE:  # both sides closed at the same time
-                    self._confirm_close()
+                    self._send_close_ok()
                 elif not number and self._is_closing and code == _CLOSE_OK:
-                    self._close()
+                    self._flush_and_close_socket()
             elif number and self._is_open:
-                self._on_channel(kind, number, payload)
+                self._on_channel_frame(kind, number, payload)
             elif number or kind != METHOD:
                 raise AmqpError(Code.UNEXPECTED_FRAME, f"a frame of type {kind} is not allowed on channel {number} now")
             else:
@@ -249,7 +251,7 @@ class AmqpConnection(BaseConnection):
         except AmqpError as error:
             self.close_with(error, code)
 
-    def _on_channel(self, kind: int, number: int, payload: bytes) -> None:
+    def _on_channel_frame(self, kind: int, number: int, payload: bytes) -> None:
         if number in self.channels:
             self.channels[number].on_frame(kind, payload)
         elif kind == METHOD and payload[:4] == _CHANNEL_OPEN:
@@ -274,15 +276,15 @@ class AmqpConnection(BaseConnection):
 
     def _on_method(self, name: str, request: Any) -> None:
         if name == "connection.close":
-            self._end(is_requested=True)
+            self._start_cleanup(is_requested=True)
         elif name == "connection.update_secret" and self._is_open:
             self.spawn(self._run_handshake_step(self._update_secret(request)))
-        elif name != self._expected:
+        elif name != self._next_handshake_method:
             raise AmqpError(Code.COMMAND_INVALID, f"method {name} is not allowed in the connection's current state")
         elif name == "connection.tune_ok":
             self._tune(request)
         else:
-            self._expected = ""
+            self._next_handshake_method = ""
             self.spawn(
                 self._run_handshake_step(
                     self._authenticate(request) if name == "connection.start_ok" else self._open(request)
@@ -301,22 +303,24 @@ class AmqpConnection(BaseConnection):
     async def _authenticate(self, request: request_types.ConnectionStartOk) -> None:
         self.activity.set_client_name(request.properties)
         capabilities = request.properties.get("capabilities")
-        self._client = capabilities if isinstance(capabilities, dict) else {}
+        self._client_capabilities = capabilities if isinstance(capabilities, dict) else {}
         await self.node.wait_until_ready()
         try:
             await self.session.authenticate(request.mechanism, request.response)
         except RaftmqError as error:
-            if not self.can("authentication_failure_close"):  # the specification has no reply for this
+            if not self.has_client_capability(
+                "authentication_failure_close"
+            ):  # the specification has no reply for this
                 self.log_error(to_amqp_error(error))
-                self._close()
+                self._flush_and_close_socket()
             raise
         self.flow.set_user(self.session.quota_principal)
-        self._expected = "connection.tune_ok"
-        self._send("connection.tune", channels=CHANNELS_MAX, frame_bytes=FRAME_BYTES, heartbeat_s=HEARTBEAT_S)
+        self._next_handshake_method = "connection.tune_ok"
+        self._send_method("connection.tune", channels=CHANNELS_MAX, frame_bytes=FRAME_BYTES, heartbeat_s=HEARTBEAT_S)
 
     async def _update_secret(self, request: request_types.ConnectionUpdateSecret) -> None:
-        await self.session.use_password(request.secret)
-        self._send("connection.update_secret_ok")
+        await self.session.verify_password(request.secret)
+        self._send_method("connection.update_secret_ok")
 
     def _tune(self, request: request_types.ConnectionTuneOk) -> None:
         if request.frame_bytes and not FRAME_BYTES_MIN <= request.frame_bytes <= FRAME_BYTES:
@@ -326,8 +330,8 @@ class AmqpConnection(BaseConnection):
             )
         self.frame_bytes = request.frame_bytes or FRAME_BYTES
         self._channels_max = min(request.channels or CHANNELS_MAX, CHANNELS_MAX)
-        self._heartbeat_s = request.heartbeat_s
-        self._expected = "connection.open"
+        self._heartbeat_interval_s = request.heartbeat_s
+        self._next_handshake_method = "connection.open"
 
     async def _open(self, request: request_types.ConnectionOpen) -> None:
         if self._is_rejected:
@@ -335,31 +339,31 @@ class AmqpConnection(BaseConnection):
                 Code.NOT_ALLOWED, f"connection refused: node connection limit ({self._registry.limit}) is reached"
             )
         await self.session.open_vhost(request.vhost)
-        if self.session.has_ended:  # ``reauthorize`` passes over connections that are not open yet
+        if self.session.has_stale_credentials:  # ``reauthorize`` passes over connections that are not open yet
             raise AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED)
         self.activity.vhost = self.session.vhost.name
         self.node.require_cluster_version("AMQP", feature_gates.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
             self.on_flow_changed()
-            self._send("connection.open_ok")
-            self._set_timer((self._heartbeat_s or HEARTBEAT_S) / 2, self._check_heartbeat)
+            self._send_method("connection.open_ok")
+            self._set_timer((self._heartbeat_interval_s or HEARTBEAT_S) / 2, self._check_heartbeat)
 
-    def can(self, capability: str) -> bool:
-        return self._client.get(capability) is True
+    def has_client_capability(self, capability: str) -> bool:
+        return self._client_capabilities.get(capability) is True
 
     # -- the open connection -----------------------------------------------------------------------------------------
 
     def _check_heartbeat(self) -> None:
         """Send a heartbeat, and close the connection if the client has missed its own."""
-        self._set_timer(min(self._heartbeat_s or HEARTBEAT_S, HEARTBEAT_S) / 2, self._check_heartbeat)
-        if self._heartbeat_s or not self.is_reading:
+        self._set_timer(min(self._heartbeat_interval_s or HEARTBEAT_S, HEARTBEAT_S) / 2, self._check_heartbeat)
+        if self._heartbeat_interval_s or not self.is_reading:
             self.write(_HEARTBEAT)
         if self.flow.held_back_since_s is not None:
             return
         time_left_s = self.flow.time_left_s
         arrivals = (channel.publisher.arriving_since_s for channel in self.channels.values())
-        if self._heartbeat_s and not time_left_s(2 * self._heartbeat_s, self._heard_s):
+        if self._heartbeat_interval_s and not time_left_s(2 * self._heartbeat_interval_s, self._last_received_s):
             self.log_error(AmqpError(Code.CONNECTION_FORCED, "missed heartbeats from the client"))
             self._transport.abort()
         elif not all(time_left_s(ARRIVAL_S, since_s) for since_s in arrivals if since_s is not None):
@@ -367,9 +371,9 @@ class AmqpConnection(BaseConnection):
                 AmqpError(Code.RESOURCE_ERROR, f"a message was not fully received within {ARRIVAL_S:.0f} s")
             )
 
-    def discount_unread_time(self, seconds: float) -> None:
+    def extend_timeouts_after_pause(self, seconds: float) -> None:
         now_s = asyncio.get_running_loop().time()
-        self._heard_s = min(now_s, self._heard_s + seconds)
+        self._last_received_s = min(now_s, self._last_received_s + seconds)
         for channel in self.channels.values():
             if (since_s := channel.publisher.arriving_since_s) is not None:
                 channel.publisher.arriving_since_s = min(now_s, since_s + seconds)
@@ -377,10 +381,10 @@ class AmqpConnection(BaseConnection):
     def reauthorize(self) -> None:
         """Recheck the client's access after users, ACLs or virtual hosts have changed, and close the connection or
         channels that lost it."""
-        if self._is_open and self.session.has_ended:
+        if self._is_open and self.session.has_stale_credentials:
             self.close_with(AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED))
         elif self._is_open and not self.session.has_vhost_access:
-            self._close_for(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
+            self._force_close(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
         for channel in list(self.channels.values()):
             try:
                 channel.subscriber.reauthorize()
@@ -396,7 +400,7 @@ class AmqpConnection(BaseConnection):
         if not self._is_closing:
             super().write(data)
 
-    def _send(self, name: str, /, **values: Any) -> None:
+    def _send_method(self, name: str, /, **values: Any) -> None:
         self.write(methods.frame(METHOD, 0, methods.encode(name, **values)))
 
     def write_message(self, frames: bytes, count: int = 1) -> None:
@@ -408,9 +412,9 @@ class AmqpConnection(BaseConnection):
         if allowance <= 0 and not self._is_throttled:
             self._is_throttled = True
             self.on_flow_changed()
-            self.spawn(self._throttle())
+            self.spawn(self._wait_for_delivery_quota())
 
-    async def _throttle(self) -> None:
+    async def _wait_for_delivery_quota(self) -> None:
         await self.session.wait_for_quota()
         self._is_throttled = False
         self.on_flow_changed()
@@ -421,8 +425,8 @@ class AmqpConnection(BaseConnection):
             channel.subscriber.resume_all()
 
     def notify_blocked(self, reason: str | None) -> None:
-        if self._is_open and self.can("connection.blocked"):
-            self._send("connection.unblocked" if reason is None else "connection.blocked", reason=reason)
+        if self._is_open and self.has_client_capability("connection.blocked"):
+            self._send_method("connection.unblocked" if reason is None else "connection.blocked", reason=reason)
 
     # -- closing -----------------------------------------------------------------------------------------------------
 
@@ -438,14 +442,14 @@ class AmqpConnection(BaseConnection):
         if self._is_closing:
             return
         self.log_error(error)
-        self._send("connection.close", **closing_fields(error, method))
+        self._send_method("connection.close", **close_method_fields(error, method))
         self._is_closing = True
         for channel in self.channels.values():
             channel.end()
-        self._end()
-        self._set_timer(0.1 if self._is_garbled else CLOSE_S, self._close)
+        self._start_cleanup()
+        self._set_timer(0.1 if self._is_garbled else CLOSE_S, self._flush_and_close_socket)
 
-    def _confirm_close(self) -> None:
+    def _send_close_ok(self) -> None:
         """Send ``connection.close-ok``, and leave it to the client to close the socket, as RabbitMQ does.
 
         Some clients report a broken connection if they see the end of the stream before they have handled the reply.
@@ -453,9 +457,9 @@ class AmqpConnection(BaseConnection):
         super().write(methods.frame(METHOD, 0, methods.encode("connection.close_ok")))
         if not self._is_closing:
             self._is_closing = True
-            self._set_timer(CLOSE_S, self._close)
+            self._set_timer(CLOSE_S, self._flush_and_close_socket)
 
-    def _close(self) -> None:
+    def _flush_and_close_socket(self) -> None:
         self._flush()
         self._transport.close()
         self._set_timer(CLOSE_S, self._transport.abort)  # a client that does not read would keep it open
@@ -464,16 +468,16 @@ class AmqpConnection(BaseConnection):
         super().connection_lost(error)
         self.on_flow_changed()
         self._set_timer(0, None)
-        self.parse_on()  # The frames that have arrived take effect first.
+        self.resume_parsing()  # The frames that have arrived take effect first.
 
     def _on_connection_lost(self) -> None:
-        self._arrived = b""
-        self._end()
+        self._unparsed_input = b""
+        self._start_cleanup()
         assert self.ending is not None
-        registry = self._rejected if self._is_rejected else self._registry
+        registry = self._rejected_connections if self._is_rejected else self._registry
         self.ending.add_done_callback(lambda _: registry.discard(self))
 
-    def _end(self, *, is_requested: bool = False) -> None:
+    def _start_cleanup(self, *, is_requested: bool = False) -> None:
         self._is_open = False
         self.memory.close()
         self.on_flow_changed()
@@ -487,7 +491,7 @@ class AmqpConnection(BaseConnection):
                     while busy := {channel.busy for channel in self.channels.values() if channel.busy is not None}:
                         await asyncio.wait(busy)
                     await asyncio.gather(
-                        *(channel.close() for channel in self.channels.values()), self._delete_queues()
+                        *(channel.close() for channel in self.channels.values()), self._delete_exclusive_queues()
                     )
                     is_safe = True
         finally:
@@ -499,10 +503,10 @@ class AmqpConnection(BaseConnection):
                 self.node.queues.delete_now(queue)
             self.channels.clear()
         if is_requested and is_safe and not self._is_closing:
-            self._confirm_close()
+            self._send_close_ok()
         elif is_requested:
-            self._close()
+            self._flush_and_close_socket()
 
-    async def _delete_queues(self) -> None:
+    async def _delete_exclusive_queues(self) -> None:
         if self._queues:
             await self.node.queues.delete(*self._queues)

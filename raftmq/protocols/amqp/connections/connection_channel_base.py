@@ -37,7 +37,7 @@ class BaseConnection(FlowControl, ABC):
         """The number of messages that the client's quota allows now, judging by the size of the latest ones."""
 
     @abstractmethod
-    def can(self, capability: str) -> bool:
+    def has_client_capability(self, capability: str) -> bool:
         """Return whether the client announced this AMQP capability in the handshake."""
 
     @abstractmethod
@@ -92,7 +92,7 @@ class BaseChannel(ABC):
         """The task that handles a frame which is waiting for the cluster. Later frames wait for this task."""
         self.reply_queue = b""
         """The queue for direct reply-to, while the channel consumes it."""
-        self._notices: list[bytes] = []
+        self._deferred_frames: list[bytes] = []
 
     @abstractmethod
     def close_with(self, error: AmqpError, method: bytes = b"") -> None:
@@ -114,12 +114,12 @@ class BaseChannel(ABC):
             )
 
     def send_when_idle(self, name: str, /, **values: Any) -> None:
-        self._notices.append(methods.frame(METHOD, self.number, methods.encode(name, **values)))
+        self._deferred_frames.append(methods.frame(METHOD, self.number, methods.encode(name, **values)))
         if self.busy is None:
-            self._send_notices()
+            self._send_deferred_frames()
 
-    def _send_notices(self) -> None:
-        notices = self._notices
-        self._notices = []
+    def _send_deferred_frames(self) -> None:
+        notices = self._deferred_frames
+        self._deferred_frames = []
         if notices and self.is_open:
             self.connection.write(b"".join(notices))

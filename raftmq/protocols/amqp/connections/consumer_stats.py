@@ -60,14 +60,15 @@ def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[Consume
     The scan ends once every message is accounted for, which is usually after one message per consumer.
     """
     states: dict[tuple[Queue, Consumer | None], ConsumerState] = {
-        (consumer.queue, consumer): _state(consumer.queue, consumer) for consumer in subscriber.consumers.values()
+        (consumer.queue, consumer): _consumer_state(consumer.queue, consumer)
+        for consumer in subscriber.consumers.values()
     }
     remaining = subscriber.unacknowledged_count
     for queue, consumer, _, delivered_s in subscriber.unacknowledged_messages():
         if remaining <= 0:
             break
         if (state := states.get((queue, consumer))) is None:
-            state = states[queue, consumer] = _state(queue, consumer)
+            state = states[queue, consumer] = _consumer_state(queue, consumer)
         state.oldest_s = max(state.oldest_s, now - delivered_s)
         if consumer is None:
             state.unacknowledged += 1
@@ -78,7 +79,7 @@ def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[Consume
     return states.values()
 
 
-def _state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
+def _consumer_state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
     return ConsumerState(
         topic=queue.key if queue.declared.is_durable else redact_name(queue.key),
         group="" if queue.declared.is_stream else GROUP,

@@ -38,27 +38,27 @@ class FlowControl(asyncio.Protocol):
         self.is_lost = False
         self.is_reading = True
         self._transport: asyncio.Transport
-        self._out: list[bytes] = []
-        self._out_bytes = 0
+        self._write_buffer: list[bytes] = []
+        self._write_buffer_bytes = 0
         self._is_congested = False
         self.flow = Flow(context.calls.scheduler, "", "amqp")
         self.memory = PublishMemory(context, self.flow, self._on_memory_wait_changed)
-        self._unsent = Reservation(context.calls.budget, Purpose.RESPONSES, self.flow)
-        self._is_full = False
-        self._is_behind = False
+        self._unsent_memory = Reservation(context.calls.budget, Purpose.RESPONSES, self.flow)
+        self._is_inbound_window_full = False
+        self._is_parsing_behind = False
         """Whether much input waits for its turn to be parsed."""
-        self._blocks = 0
+        self._read_block_count = 0
         self._block_reason = ""
-        self._block_timer: asyncio.TimerHandle | None = None
+        self._blocked_notice_timer: asyncio.TimerHandle | None = None
         self._has_notified_blocked = False
 
     def on_flow_changed(self) -> None:
         """Called when the connection becomes congested or stops being congested (`_is_congested`)."""
 
-    def parse_on(self) -> None:
+    def resume_parsing(self) -> None:
         """Called when there is memory again for the frames that have been read."""
 
-    def discount_unread_time(self, seconds: float) -> None:
+    def extend_timeouts_after_pause(self, seconds: float) -> None:
         """Called when reading resumes after `seconds`, which must not count against the client's timeouts."""
 
     def notify_blocked(self, reason: str | None) -> None:
@@ -69,31 +69,31 @@ class FlowControl(asyncio.Protocol):
 
     def _on_memory_wait_changed(self) -> None:
         if self.memory.waiting is None:
-            self.parse_on()
-        self._update_reading()
+            self.resume_parsing()
+        self._pause_or_resume_reading()
 
-    def send_on(self, size: int) -> None:
+    def mark_message_in_flight(self, size: int) -> None:
         """Record that an announced message of `size` bytes is on its way to its queues."""
         memory = self.memory
         memory.announced -= size
         memory.in_flight += size
         if memory.in_flight > WINDOW_BYTES:
-            self._update_reading()
+            self._pause_or_resume_reading()
 
-    def release_message(self, size: int) -> None:
+    def release_message_memory(self, size: int) -> None:
         """Release the memory of a message that has reached its queues."""
         self.memory.in_flight -= size
         self.memory.shrink()
         if not self.is_reading:
-            self._update_reading()
+            self._pause_or_resume_reading()
 
-    def set_unparsed(self, size: int) -> None:
+    def set_unparsed_bytes(self, size: int) -> None:
         """Record how many bytes of input wait for their turn, and pause or resume reading accordingly."""
-        if (size > UNPARSED_BYTES_MAX) is not self._is_behind:
-            self._is_behind = not self._is_behind
-            self._update_reading()
+        if (size > UNPARSED_BYTES_MAX) is not self._is_parsing_behind:
+            self._is_parsing_behind = not self._is_parsing_behind
+            self._pause_or_resume_reading()
 
-    def add_unprocessed(self, size: int) -> None:
+    def add_unprocessed_bytes(self, size: int) -> None:
         """Add `size`, which may be negative, to the bytes of unprocessed frames, and pause or resume reading from the
         socket accordingly.
         """
@@ -104,42 +104,48 @@ class FlowControl(asyncio.Protocol):
         elif not memory.unhandled:  # Until then, the messages among the frames take over their memory.
             memory.shrink()
         if memory.in_flight + memory.unhandled > WINDOW_BYTES or not self.is_reading:
-            self._update_reading()
+            self._pause_or_resume_reading()
 
     @contextmanager
     def block_reading(self, reason: str) -> Iterator[None]:
         """Pause reading from the client for the duration of the ``with`` block."""
-        self._blocks = self._blocks + 1
+        self._read_block_count = self._read_block_count + 1
         self._block_reason = reason
-        self._update_reading()
+        self._pause_or_resume_reading()
         try:
             yield
         finally:
-            self._blocks = self._blocks - 1
+            self._read_block_count = self._read_block_count - 1
             self._block_reason = ""
-            self._update_reading()
+            self._pause_or_resume_reading()
 
-    def _update_reading(self) -> None:
+    def _pause_or_resume_reading(self) -> None:
         if self.is_lost:
             return
         held = self.memory.in_flight + self.memory.unhandled
-        self._is_full = held > (WINDOW_BYTES // 2 if self._is_full else WINDOW_BYTES)
+        self._is_inbound_window_full = held > (WINDOW_BYTES // 2 if self._is_inbound_window_full else WINDOW_BYTES)
         is_unread = self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
-        reads = not (self._blocks or self.memory.waiting or self._is_behind or self._is_full or is_unread)
+        reads = not (
+            self._read_block_count
+            or self.memory.waiting
+            or self._is_parsing_behind
+            or self._is_inbound_window_full
+            or is_unread
+        )
         if reads == self.is_reading:
             return
         self.is_reading = reads
         if not reads:
             self._transport.pause_reading()
             self.flow.held_back_since_s = asyncio.get_running_loop().time()
-            self._block_timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._notify_blocked)
+            self._blocked_notice_timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._notify_blocked)
             return
         self._transport.resume_reading()
         assert self.flow.held_back_since_s is not None
-        self.discount_unread_time(asyncio.get_running_loop().time() - self.flow.held_back_since_s)
+        self.extend_timeouts_after_pause(asyncio.get_running_loop().time() - self.flow.held_back_since_s)
         self.flow.held_back_since_s = None
-        assert self._block_timer is not None
-        self._block_timer.cancel()
+        assert self._blocked_notice_timer is not None
+        self._blocked_notice_timer.cancel()
         if self._has_notified_blocked:
             self._has_notified_blocked = False
             self.notify_blocked(None)
@@ -152,22 +158,22 @@ class FlowControl(asyncio.Protocol):
     # -- out ---------------------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        if not self._out:
+        if not self._write_buffer:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._out.append(data)
-        self._out_bytes += len(data)
-        if self._out_bytes > TOGETHER_BYTES:
+        self._write_buffer.append(data)
+        self._write_buffer_bytes += len(data)
+        if self._write_buffer_bytes > TOGETHER_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        out = self._out
-        self._out = []
-        self._out_bytes = 0
+        out = self._write_buffer
+        self._write_buffer = []
+        self._write_buffer_bytes = 0
         if out and not self.is_lost and not self._transport.is_closing():
             self._transport.write(b"".join(out))
             if self._is_congested:
-                self._unsent.resize(self._transport.get_write_buffer_size())
-                self._update_reading()
+                self._unsent_memory.resize(self._transport.get_write_buffer_size())
+                self._pause_or_resume_reading()
 
     def pause_writing(self) -> None:
         self._is_congested = True
@@ -175,11 +181,11 @@ class FlowControl(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_congested = False
-        self._unsent.release()
+        self._unsent_memory.release()
         self.on_flow_changed()
-        self._update_reading()
+        self._pause_or_resume_reading()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.is_lost = True
         self.memory.close()
-        self._unsent.release()
+        self._unsent_memory.release()

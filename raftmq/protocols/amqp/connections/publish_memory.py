@@ -39,56 +39,56 @@ class PublishMemory:
         """The bytes of the frames that wait for a busy channel."""
         self.in_flight = 0
         """The bytes of the messages that are on their way to their queues."""
-        self._uncommitted = 0
-        self._admitted = 0
+        self._uncommitted_bytes = 0
+        self._admitted_transaction_bytes = 0
         """What a transaction has reserved while its first large message arrives, so that others see it at once."""
         self._context = context
         self._budget = context.calls.budget
         self._flow = flow
         self._on_wait_changed = on_wait_changed
-        self._messages = Reservation(self._budget, Purpose.PUBLISHES, flow)
-        self._transactions = Reservation(self._budget, Purpose.TRANSACTIONS, flow)
+        self._message_reservation = Reservation(self._budget, Purpose.PUBLISHES, flow)
+        self._transaction_reservation = Reservation(self._budget, Purpose.TRANSACTIONS, flow)
         self._may_wait = True
 
-    def announce(self, size: int) -> None:
+    def count_arriving_message(self, size: int) -> None:
         """Count a message whose body is still to come. Raises AmqpError at the limit, but counts it even then."""
         self.announced += size
-        if self.announced + self._uncommitted > INCOMPLETE_BYTES_MAX:
+        if self.announced + self._uncommitted_bytes > INCOMPLETE_BYTES_MAX:
             raise AmqpError(
                 Code.RESOURCE_ERROR,
                 f"partly received messages and uncommitted transactions exceed {INCOMPLETE_BYTES_MAX} bytes",
             )
         self.grow()
 
-    def discard(self, size: int) -> None:
+    def discard_arriving_message(self, size: int) -> None:
         """Forget an announced message that goes to no queue."""
         self.announced -= size
-        if self._admitted and not self.announced:
-            self._count_transactions(admitted=0)
+        if self._admitted_transaction_bytes and not self.announced:
+            self._resize_transaction_memory(admitted=0)
         self.shrink()
 
     def grow(self) -> None:
         """Reserve what the counts have grown to, or begin to wait for it."""
         size = self.in_flight + self.announced + self.unhandled
-        if COPIES * size <= self._messages.size or self.waiting is not None:
+        if COPIES * size <= self._message_reservation.size or self.waiting is not None:
             return
         needed = COPIES * size + SPARE_BYTES
-        if size <= SMALL_BYTES or not self._may_wait or self._messages.fits(needed):
-            self._messages.resize(needed)
+        if size <= SMALL_BYTES or not self._may_wait or self._message_reservation.fits(needed):
+            self._message_reservation.resize(needed)
         else:
-            self._begin_waiting(self._wait_for_messages)
+            self._begin_waiting(self._wait_for_message_memory)
 
     def shrink(self) -> None:
         """Release the memory that the counts no longer need."""
         size = self.in_flight + self.announced + self.unhandled
         if self.waiting is not None:
-            self._messages.resize(COPIES * (self.in_flight + self.unhandled))
+            self._message_reservation.resize(COPIES * (self.in_flight + self.unhandled))
             if size <= SMALL_BYTES:
                 self._end_waiting()
         elif not size:
-            self._messages.release()
-        elif self._messages.size - COPIES * size > 2 * SPARE_BYTES:
-            self._messages.resize(COPIES * size + SPARE_BYTES)
+            self._message_reservation.release()
+        elif self._message_reservation.size - COPIES * size > 2 * SPARE_BYTES:
+            self._message_reservation.resize(COPIES * size + SPARE_BYTES)
 
     def close(self) -> None:
         """Wait no more, because the connection is ending. What has been read still takes effect."""
@@ -103,53 +103,53 @@ class PublishMemory:
         A connection with a large transaction open cannot wait, because its commit is behind the message. It may go on
         up to a higher limit, at which this raises AmqpError.
         """
-        if self._transactions.size:
-            if most := self._context.transaction_limit(size):
+        if self._transaction_reservation.size:
+            if most := self._context.exceeded_transaction_limit(size):
                 raise AmqpError(
                     Code.RESOURCE_ERROR,
                     f"the uncommitted transactions on this node have reached their limit of {most} bytes; commit fewer "
                     "messages at a time",
                 )
-        elif (needed := self._uncommitted + size) > SMALL_BYTES:
-            if self._transactions.fits(needed):
-                self._count_transactions(admitted=needed)
+        elif (needed := self._uncommitted_bytes + size) > SMALL_BYTES:
+            if self._transaction_reservation.fits(needed):
+                self._resize_transaction_memory(admitted=needed)
             else:
-                self._begin_waiting(self._wait_for_transaction)
+                self._begin_waiting(self._wait_for_transaction_memory)
 
-    def keep_uncommitted(self, size: int) -> None:
+    def add_uncommitted_bytes(self, size: int) -> None:
         """Move `size` announced bytes into a transaction, or back out of it if `size` is negative."""
-        self._uncommitted += size
-        self._count_transactions(admitted=0)
+        self._uncommitted_bytes += size
+        self._resize_transaction_memory(admitted=0)
         self.announced -= size
         if size > 0:
             self.shrink()
         elif self.waiting is None:  # These messages are in memory already.
-            self._messages.resize(COPIES * (self.in_flight + self.announced + self.unhandled))
+            self._message_reservation.resize(COPIES * (self.in_flight + self.announced + self.unhandled))
 
-    def _count_transactions(self, *, admitted: int) -> None:
-        self._admitted = admitted
-        size = max(admitted, self._uncommitted)
-        self._transactions.resize(size if size > SMALL_BYTES else 0)
+    def _resize_transaction_memory(self, *, admitted: int) -> None:
+        self._admitted_transaction_bytes = admitted
+        size = max(admitted, self._uncommitted_bytes)
+        self._transaction_reservation.resize(size if size > SMALL_BYTES else 0)
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     def _begin_waiting(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if self._may_wait and self.waiting is None:
-            self._messages.resize(COPIES * (self.in_flight + self.unhandled))
+            self._message_reservation.resize(COPIES * (self.in_flight + self.unhandled))
             self.waiting = self._context.spawn(wait(), self._flow, WorkClass.RELEASING)
             self._on_wait_changed()
 
-    async def _wait_for_transaction(self) -> None:
+    async def _wait_for_transaction_memory(self) -> None:
         with Reservation(self._budget, Purpose.TRANSACTIONS) as memory:
-            await memory.acquire(self._uncommitted + self.announced)
-        self._count_transactions(admitted=self._uncommitted + self.announced if self.announced else 0)
-        await self._wait_for_messages()
+            await memory.acquire(self._uncommitted_bytes + self.announced)
+        self._resize_transaction_memory(admitted=self._uncommitted_bytes + self.announced if self.announced else 0)
+        await self._wait_for_message_memory()
 
-    async def _wait_for_messages(self) -> None:
+    async def _wait_for_message_memory(self) -> None:
         size = COPIES * max(GRANT_BYTES_MIN, self.announced)
         with Reservation(self._budget, Purpose.PUBLISHES) as memory:
             await memory.acquire(size)
-        self._messages.resize(COPIES * (self.in_flight + self.unhandled) + size)
+        self._message_reservation.resize(COPIES * (self.in_flight + self.unhandled) + size)
         self.waiting = None
         self._on_wait_changed()
 

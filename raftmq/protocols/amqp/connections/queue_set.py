@@ -16,11 +16,11 @@ PRUNE_FROM = 100
 class QueueSet(Generic[QueueT]):
     """An ordered set that drops its deleted queues whenever it has doubled, so adding takes constant amortized time."""
 
-    __slots__ = ("_queues", "_size_max")
+    __slots__ = ("_prune_threshold", "_queues")
 
     def __init__(self) -> None:
         self._queues: dict[QueueT, None] = {}
-        self._size_max = PRUNE_FROM
+        self._prune_threshold = PRUNE_FROM
 
     def __iter__(self) -> Iterator[QueueT]:
         return iter(self._queues)
@@ -30,9 +30,9 @@ class QueueSet(Generic[QueueT]):
 
     def add(self, queue: QueueT) -> None:
         self._queues[queue] = None
-        if len(self._queues) > self._size_max:
+        if len(self._queues) > self._prune_threshold:
             self._queues = {member: None for member in self._queues if not member.is_gone}
-            self._size_max = 2 * len(self._queues) + PRUNE_FROM
+            self._prune_threshold = 2 * len(self._queues) + PRUNE_FROM
 
     def discard(self, queue: QueueT) -> None:
         self._queues.pop(queue, None)

@@ -19,7 +19,7 @@ from itertools import count
 from raftmq.common import rpc_methods
 from raftmq.common.gathering import gather_results
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.batch import OwnBatch, check_batch
+from raftmq.core.records.batch import BrokerBuiltBatch, check_batch
 from raftmq.errors import Outcome, OutOfOrderSequence, QueueFull, RaftmqError, UnknownProducer
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.partition.leader.append import Acks
@@ -44,12 +44,12 @@ class BatchProducer:
     ) -> None:
         self._context = context
         self._topic = topic
-        self._pause = pause
+        self._back_off = pause
         self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
         self._producer = 0
-        self._sequences: dict[int, int] = {}
+        self._sequences_by_partition: dict[int, int] = {}
 
-    async def append(self, partition: int, batch: OwnBatch) -> None:
+    async def append(self, partition: int, batch: BrokerBuiltBatch) -> None:
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
         is_in_doubt = batch.header.producer_id != 0  # `append_together` has sent it before.
         for tries in count(1):
@@ -65,39 +65,43 @@ class BatchProducer:
                     if is_in_doubt:
                         self._producer = 0  # The sequence number may have been used.
                     raise
-                await self._pause(error, tries)
+                await self._back_off(error, tries)
 
-    async def append_together(self, partition: int, batches: Sequence[OwnBatch]) -> int:
+    async def try_append_pipelined(self, partition: int, batches: Sequence[BrokerBuiltBatch]) -> int:
         """Try once to append `batches` without waiting in between, which takes a leader on this node. Return how many
         of the first are stored. Pass the others to `append`, in order."""
         in_flight: list[Awaitable[object]] = []
-        sequence = self._sequences.get(partition, 0)
+        sequence = self._sequences_by_partition.get(partition, 0)
         with suppress(RaftmqError):
             for batch in batches if self._producer else ():
                 batch.header.producer_id = self._producer
                 batch.header.first_sequence = sequence
-                if (stored := self._begin_locally(self._topic(), partition, batch)) is None:
+                if (stored := self._try_begin_local_append(self._topic(), partition, batch)) is None:
                     break
                 in_flight.append(stored)
                 sequence += batch.header.count
         for position, result in enumerate(await gather_results(in_flight)):
             if isinstance(result, RaftmqError):
                 return position
-            self._sequences[partition] = batches[position].header.first_sequence + batches[position].header.count
+            self._sequences_by_partition[partition] = (
+                batches[position].header.first_sequence + batches[position].header.count
+            )
         return len(in_flight)
 
-    async def _produce(self, partition: int, batch: OwnBatch) -> None:
+    async def _produce(self, partition: int, batch: BrokerBuiltBatch) -> None:
         topic = self._topic()
         if not self._producer:
             self._producer = await self._context.cluster.producer_ids.allocate(1, CALL_MS)
-            self._sequences = {}
+            self._sequences_by_partition = {}
         header = batch.header
         header.producer_id = self._producer
-        header.first_sequence = self._sequences.get(partition, 0)
-        await (self._begin_locally(topic, partition, batch) or self._call(topic, partition, batch))
-        self._sequences[partition] = header.first_sequence + header.count
+        header.first_sequence = self._sequences_by_partition.get(partition, 0)
+        await (self._try_begin_local_append(topic, partition, batch) or self._call_produce(topic, partition, batch))
+        self._sequences_by_partition[partition] = header.first_sequence + header.count
 
-    def _begin_locally(self, topic: TopicRecord, partition: int, batch: OwnBatch) -> Awaitable[object] | None:
+    def _try_begin_local_append(
+        self, topic: TopicRecord, partition: int, batch: BrokerBuiltBatch
+    ) -> Awaitable[object] | None:
         """Hand a batch to the leader if that is on this node and can take it now."""
         if not self._context.view.replicas.leads(topic.partitions[partition].group):
             return None
@@ -106,7 +110,7 @@ class BatchProducer:
         append = CheckedAppend(topic.name, partition, checked, Acks.ALL, CALL_MS, topic.topic_id)
         return stored if self._broker.begin_append(append, partial(complete_future, stored)) else None
 
-    def _call(self, topic: TopicRecord, partition: int, batch: OwnBatch) -> Awaitable[object]:
+    def _call_produce(self, topic: TopicRecord, partition: int, batch: BrokerBuiltBatch) -> Awaitable[object]:
         request = broker_pb2.ProduceRequest(topic=topic.name, topic_id=topic.topic_id, partition=partition)
         batch.copy_to(request.batch)
         return self._broker.call(rpc_methods.PRODUCE, request, group=topic.partitions[partition].group)

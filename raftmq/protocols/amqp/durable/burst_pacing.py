@@ -35,7 +35,7 @@ class BurstPacer:
         self._may_have_credit = may_have_credit
         self._ready: float = inf
         """The last count plus the messages admitted since. A queue with a generous limit is thus rarely counted."""
-        self._is_behind = False
+        self._are_consumers_behind = False
         """Whether the consumers have fallen behind. Nothing is held back until they have emptied the queue."""
         self._hold_until_s = inf
         self.publishers: set[Flow] = set()
@@ -70,10 +70,10 @@ class BurstPacer:
             is_late = loop.time() >= until_s
             self._ready = ready = await self._count_ready()
             is_hold_over = loop.time() >= self._hold_until_s or self._holds_back_publisher(loop.time())
-            if is_hold_over or (ready and self._is_behind) or (ready >= capacity and is_late):
-                self._is_behind = True
+            if is_hold_over or (ready and self._are_consumers_behind) or (ready >= capacity and is_late):
+                self._are_consumers_behind = True
                 return 0
-            self._is_behind = False
+            self._are_consumers_behind = False
             if ready < capacity:
                 return capacity - ready
             if not self._may_have_credit():

@@ -29,15 +29,15 @@ from raftmq.core.metadata.feature_gates import LATE_ROUTING
 from raftmq.core.records.headers import DEATH_VALID_IN
 from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.amqp.declarations import Declaration, from_label
+from raftmq.protocols.amqp.declarations import Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redact_name
 from raftmq.protocols.amqp.queues import x_death
 from raftmq.protocols.amqp.queues.queue_interface import Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
-from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
+from raftmq.protocols.amqp.routing import OverflowDeadLetterTarget, Route, Routes
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, AmqpContext
-from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -46,14 +46,14 @@ _log = structlog.get_logger(__name__)
 
 HOLDING_QUEUE = Declaration(DELAYED_MESSAGES, arguments={"x-single-active-consumer": True})
 HEADER = "x-raftmq-delayed"
-"""The header in which a held message keeps its `_Progress`. Consumers never see it."""
+"""The header in which a held message keeps its `_RoutingProgress`. Consumers never see it."""
 IN_FLIGHT_MAX = 2_000
 IN_FLIGHT_BYTES_MAX = 32 * 1024 * 1024
 RETRY_MS = (1_000, 2_000, 5_000, 15_000, 60_000)
 """The pauses before a due message is offered again to the queues that rejected it. The last one repeats."""
 
 
-class _Progress(NamedTuple):
+class _RoutingProgress(NamedTuple):
     """What the routing of a held message needs besides the message itself."""
 
     keys: Sequence[str] = ()
@@ -63,11 +63,11 @@ class _Progress(NamedTuple):
     failures: int = 0
 
     @staticmethod
-    def from_envelope(envelope: Envelope) -> _Progress:
+    def from_envelope(envelope: Envelope) -> _RoutingProgress:
         match envelope.headers.get(HEADER):
             case [list(keys), list(queues), int(failures)] if all(isinstance(name, str) for name in (*keys, *queues)):
-                return _Progress(keys, queues, max(0, failures))
-        return _Progress()
+                return _RoutingProgress(keys, queues, max(0, failures))
+        return _RoutingProgress()
 
     def added_to(self, envelope: Envelope) -> Envelope:
         return envelope.with_changes(headers={HEADER: [list(self.keys), list(self.queues), self.failures]})
@@ -80,12 +80,12 @@ class DelayedMessages:
         self._context = context
         self._queues = queues
         self._routes = routes
-        self._waiting: dict[tuple[str, int | None], list[tuple[Envelope, bytes, Receipt, int]]] = {}
+        self._awaiting_holding_queue: dict[tuple[str, int | None], list[tuple[Envelope, bytes, Receipt, int]]] = {}
         """The messages for each holding queue that is being created, by its name and its virtual host's incarnation."""
         self._routers: dict[str, _DueMessageRouter] = {}
 
     @property
-    def can_hold(self) -> bool:
+    def can_use_holding_queues(self) -> bool:
         """Whether all nodes route held messages. Until then, a message is routed at once and waits in its queues."""
         return self._context.cluster.image.cluster_version >= LATE_ROUTING
 
@@ -94,40 +94,40 @@ class DelayedMessages:
     ) -> None:
         """Store a message until the delay that it asks for has passed. Its holding queue is created if necessary."""
         key = vhost.broker_name(DELAYED_MESSAGES)
-        message = _Progress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
+        message = _RoutingProgress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
         place = key, incarnations.virtual_host_incarnation(self._context.cluster.image, key)
-        if place not in self._waiting and (topic := self._topic(key)) is not None:
-            topic.schedule(*message)
+        if place not in self._awaiting_holding_queue and (topic := self._topic(key)) is not None:
+            topic.put_in_transit(*message)
             return
         receipt.left += 1
-        if place not in self._waiting:
-            self._waiting[place] = []
-            self._context.spawn(self._create_and_hold(*place))
-        self._waiting[place].append(message)
+        if place not in self._awaiting_holding_queue:
+            self._awaiting_holding_queue[place] = []
+            self._context.spawn(self._create_queue_and_store(*place))
+        self._awaiting_holding_queue[place].append(message)
 
     def _topic(self, key: str) -> Topic | None:
         topic = self._queues.target(key)
-        return topic if isinstance(topic, Topic) and from_label(topic.label) == HOLDING_QUEUE else None
+        return topic if isinstance(topic, Topic) and parse_stored_declaration(topic.label) == HOLDING_QUEUE else None
 
-    async def _create_and_hold(self, key: str, incarnation: int | None) -> None:
+    async def _create_queue_and_store(self, key: str, incarnation: int | None) -> None:
         topic = None
         failure = None
         try:
-            topic = await self._create(key)
+            topic = await self._create_holding_queue(key)
         except RaftmqError as error:
             failure = error
         if incarnation != incarnations.virtual_host_incarnation(self._context.cluster.image, key):
             topic = None
             failure = UnknownTopic("the virtual host was deleted")
-        for envelope, body, receipt, delay_ms in self._waiting.pop((key, incarnation)):
+        for envelope, body, receipt, delay_ms in self._awaiting_holding_queue.pop((key, incarnation)):
             if topic is not None:
-                topic.schedule(envelope, body, receipt, delay_ms)
+                topic.put_in_transit(envelope, body, receipt, delay_ms)
             receipt.complete_part(failure)
 
-    async def _create(self, key: str) -> Topic:
+    async def _create_holding_queue(self, key: str) -> Topic:
         cluster = self._context.cluster
         broker = self._context.with_node_permissions(privileged_calls.AMQP_HOLDING_QUEUE)
-        request = queue_creation(key, HOLDING_QUEUE, cluster.image.cluster_version)
+        request = create_topic_request(key, HOLDING_QUEUE, cluster.image.cluster_version)
         try:
             with suppress(AlreadyExists):
                 await broker.call(rpc_methods.CREATE_TOPIC, request, retry=True)
@@ -141,7 +141,7 @@ class DelayedMessages:
             raise Unavailable("this node cannot reach the controller leader")
         raise PreconditionFailed(f"delayed messages cannot be stored, because another queue has the name {key}")
 
-    def follow_metadata(self) -> None:
+    def consume_holding_queues(self) -> None:
         """Consume every holding queue, except a mirrored one: its messages belong to the source cluster."""
         image = self._context.cluster.image
         for key in (prefix + DELAYED_MESSAGES for prefix in ("", *image.virtual_hosts)):
@@ -150,13 +150,13 @@ class DelayedMessages:
                 continue
             if (topic := self._topic(key)) is not None and (queue := self._queues.find_local(key)) is not None:
                 self._routers[key] = _DueMessageRouter(self._context, self._routes, queue, topic)
-                self._context.spawn(self._replace_when_cancelled(key))
+                self._context.spawn(self._replace_cancelled_router(key))
 
-    async def _replace_when_cancelled(self, key: str) -> None:
+    async def _replace_cancelled_router(self, key: str) -> None:
         await self._routers[key].is_cancelled.wait()
         await asyncio.sleep(PAUSE_MAX_S)
         del self._routers[key]
-        self.follow_metadata()
+        self.consume_holding_queues()
 
 
 class _DueMessageRouter:
@@ -172,7 +172,7 @@ class _DueMessageRouter:
         self._topic = topic
         self._vhost = VirtualHost.from_broker_name(queue.key)
         self._due: deque[Message] = deque()
-        self._routing: asyncio.Task[None] | None = None
+        self._routing_task: asyncio.Task[None] | None = None
         self._unsettled_bytes = 0
         self.unsettled = 0
         self.is_cancelled = asyncio.Event()
@@ -192,14 +192,14 @@ class _DueMessageRouter:
         self.unsettled += len(messages)
         self._unsettled_bytes += sum(len(message.body) for message in messages)
         self._due += messages
-        self._routing = self._routing or self._context.spawn(self._route_all())
+        self._routing_task = self._routing_task or self._context.spawn(self._route_all())
 
     async def _route_all(self) -> None:
         try:
             while self._due:
                 message = self._due.popleft()
                 progress, envelope = (
-                    _Progress.from_envelope(message.envelope),
+                    _RoutingProgress.from_envelope(message.envelope),
                     message.envelope.with_changes(headers={HEADER: None}),
                 )
                 route = self._routes.route_locally(self._vhost, envelope, progress.keys)
@@ -210,11 +210,11 @@ class _DueMessageRouter:
                 record = self._context.cluster.image.topics.get(self._queue.key)
                 if record is None or record.topic_id != self._topic.identity:
                     return  # The route may be that of a new virtual host with the same name.
-                self._put(route if route.may_delay else Route(()), message, envelope, progress)
+                self._put_in_queues(route if route.may_delay else Route(()), message, envelope, progress)
         finally:
-            self._routing = None
+            self._routing_task = None
 
-    def _put(self, route: Route, message: Message, envelope: Envelope, progress: _Progress) -> None:
+    def _put_in_queues(self, route: Route, message: Message, envelope: Envelope, progress: _RoutingProgress) -> None:
         is_dead_letter = envelope.headers.get(DEATH_VALID_IN) == self._queue.key
         failed: dict[str, RaftmqError] = {}
         whole = Receipt(lambda _: self._finish(message, envelope, progress, failed))
@@ -230,12 +230,12 @@ class _DueMessageRouter:
             is_done = bool(progress.queues) and key not in progress.queues
             if is_done or (is_dead_letter and x_death.closes_cycle(envelope, name)):
                 continue
-            if isinstance(target, MemoryQueue) and self._context.is_memory_full:
+            if isinstance(target, MemoryQueue) and self._context.is_transient_memory_full:
                 failed[key] = MemoryPressure("this node's transient queues have reached their memory limit")
                 continue
             whole.left += 1
             receipt = Receipt(partial(on_receipt, key))
-            put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
+            put = target.put_dead_letter if isinstance(target, OverflowDeadLetterTarget) else target.put
             put(
                 x_death.with_death_marker(envelope, name, self._vhost) if is_dead_letter else envelope,
                 message.body,
@@ -245,7 +245,7 @@ class _DueMessageRouter:
         whole.complete_part()
 
     def _finish(
-        self, message: Message, envelope: Envelope, progress: _Progress, failed: dict[str, RaftmqError]
+        self, message: Message, envelope: Envelope, progress: _RoutingProgress, failed: dict[str, RaftmqError]
     ) -> None:
         if not failed:
             self._settle(Settlement.ACK, message)
@@ -254,18 +254,18 @@ class _DueMessageRouter:
         if self._context.log_limiter.should_log("delayed", key):
             _log.warning("delayed messages wait", queue=redact_name(key), reason=error.reason)
         pause_ms = RETRY_MS[min(progress.failures, len(RETRY_MS) - 1)]
-        later = _Progress(progress.keys, [*failed], min(progress.failures + 1, len(RETRY_MS)))
-        receipt = Receipt(partial(self._on_stored_again, message, pause_ms))
-        self._topic.schedule(later.added_to(envelope), message.body, receipt, pause_ms)
+        later = _RoutingProgress(progress.keys, [*failed], min(progress.failures + 1, len(RETRY_MS)))
+        receipt = Receipt(partial(self._on_retry_stored, message, pause_ms))
+        self._topic.put_in_transit(later.added_to(envelope), message.body, receipt, pause_ms)
         receipt.complete_part()
 
-    def _on_stored_again(self, message: Message, pause_ms: int, receipt: Receipt) -> None:
+    def _on_retry_stored(self, message: Message, pause_ms: int, receipt: Receipt) -> None:
         if receipt.error is None:
             self._settle(Settlement.ACK, message)
         else:
-            self._context.spawn(self._requeue(message, pause_ms))
+            self._context.spawn(self._requeue_after_pause(message, pause_ms))
 
-    async def _requeue(self, message: Message, pause_ms: int) -> None:
+    async def _requeue_after_pause(self, message: Message, pause_ms: int) -> None:
         await asyncio.sleep(pause_ms / 1000)
         self._settle(Settlement.REQUEUE, message)
 

@@ -25,9 +25,9 @@ from raftmq.core.records.batch import (
     BASIC_PRIORITY_MAX,
     HEADER_BYTES_MAX,
     PRIORITY_MAX,
-    OwnBatch,
+    BrokerBuiltBatch,
+    build_broker_batch,
     partition_for_key,
-    seal_own_batch,
 )
 from raftmq.errors import (
     MessageTooLarge,
@@ -35,11 +35,11 @@ from raftmq.errors import (
     RaftmqError,
     UnknownTopic,
 )
-from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues.receive import ACKS_MAX
-from raftmq.node.queues.settings import acks_are_awaited
+from raftmq.node.queues.settings import may_acks_unblock_delivery
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
+from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.effective_arguments import with_policy
@@ -49,14 +49,14 @@ from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES, BATCH_MAX,
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.queues.x_death import REJECTED
-from raftmq.protocols.amqp.records.record_mapping import envelope_of, key_of, serialize_record
+from raftmq.protocols.amqp.records.record_mapping import envelope_of, record_key_of, serialize_record
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 
-_LEASE = milliseconds(LEASE_MS)
+_LEASE = duration_from_ms(LEASE_MS)
 _Item = tuple[bytes, int, bytes | None]
 """A serialized record, its priority and its key."""
 _NEVER_FITS: _Item = (b"", 0, None)
@@ -78,14 +78,16 @@ def _split_into_batches(items: list[_Item], batch_bytes: int) -> list[list[_Item
     return runs
 
 
-def _seal_batch(items: list[_Item]) -> OwnBatch:
+def _seal_batch(items: list[_Item]) -> BrokerBuiltBatch:
     header = types_pb2.BatchHeader(count=len(items), priority=max(map(itemgetter(1), items)))
-    return seal_own_batch(header, b"".join(map(itemgetter(0), items)))
+    return build_broker_batch(header, b"".join(map(itemgetter(0), items)))
 
 
 def effective_declaration(topic: TopicRecord) -> Declaration:
     """Return the declaration that is in force for a durable queue, including the arguments of its policy."""
-    return with_policy(from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name)), topic.policy)
+    return with_policy(
+        parse_stored_declaration(topic.settings.amqp_settings) or Declaration(local_name(topic.name)), topic.policy
+    )
 
 
 class Topic(Outbox[_Item]):
@@ -108,37 +110,37 @@ class Topic(Outbox[_Item]):
         self.label = record.settings.amqp_settings
         self._name = record.name
         self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
-        self._is_foreign = not record.settings.amqp_settings
+        self._is_non_amqp_topic = not record.settings.amqp_settings
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._is_paced = False
         """Whether the queue had a length limit when its last batch was formed."""
-        self._producer = BatchProducer(context, self._record, self._pause)
-        self._turn = 0
+        self._producer = BatchProducer(context, self._topic_record, self._back_off)
+        self._round_robin_counter = 0
 
     def apply_policy(self, record: TopicRecord) -> None:
         """Use the arguments that are in force under the topic's current policy."""
         self.declared = effective_declaration(record)
         self.policy = record.policy
-        self._expires_at_once = self.declared.is_immediate
-        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
+        self._expires_at_once = self.declared.needs_immediate_delivery
+        self._is_always_full = self.declared.has_zero_length_limit and self.declared.rejects_overflow
         self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
 
-    def _record(self) -> TopicRecord:
+    def _topic_record(self) -> TopicRecord:
         """Return the topic's metadata, or raise UnknownTopic if it was deleted."""
         record = self._context.cluster.image.topics.get(self._name)
         if record is None or record.topic_id != self.identity:
             raise UnknownTopic(f"queue {self.declared.name!r} was deleted")
         return record
 
-    def _settings(self) -> QueueSettings | None:
+    def _queue_group_settings(self) -> QueueSettings | None:
         group = self._context.cluster.queue_groups.find_group(self._name, GROUP)
         return None if group is None else group.settings
 
     # -- publishing --------------------------------------------------------------------------------------------------
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
-        if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
+        if self._is_always_full or (self._rejects_by_size and self._exceeds_queue_byte_limit(body)):
             self._add(_NEVER_FITS, BATCHES_TOGETHER * BATCH_BYTES + 1, receipt)
             return
         if self._is_paced:
@@ -146,7 +148,9 @@ class Topic(Outbox[_Item]):
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
             highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
-            priority = min(requested, highest) if self._is_foreign else self.declared.priority(requested, highest)
+            priority = (
+                min(requested, highest) if self._is_non_amqp_topic else self.declared.priority(requested, highest)
+            )
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
             due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
@@ -155,7 +159,7 @@ class Topic(Outbox[_Item]):
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
         self._add_record(envelope, body, receipt, priority, deliver_at_ms, expires_at_ms)
 
-    def schedule(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
+    def put_in_transit(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
         """Add a message that only passes through this queue, so that its priority and TTL do not apply here."""
         self._add_record(envelope, body, receipt, 0, self._context.view.local_partitions.wall_ms() + delay_ms, 0)
 
@@ -168,20 +172,20 @@ class Topic(Outbox[_Item]):
         record = serialize_record(
             envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
         )
-        self._add((record, priority, key_of(envelope)), len(record), receipt)
+        self._add((record, priority, record_key_of(envelope)), len(record), receipt)
 
-    def _exceeds_limit(self, body: bytes) -> bool:
+    def _exceeds_queue_byte_limit(self, body: bytes) -> bool:
         """Return whether one message body is larger than the queue's total byte limit, which the partition does not
         check.
         """
-        settings = self._settings()
+        settings = self._queue_group_settings()
         return settings is not None and 0 < settings.max_depth_bytes < len(body)
 
-    async def _admit(self, waiting: int, size: int) -> tuple[int, int]:
+    async def _next_batch_limits(self, waiting: int, size: int) -> tuple[int, int]:
         """A batch must fit the queue's length limit, because an empty queue accepts a batch of any size."""
-        settings = self._settings()
+        settings = self._queue_group_settings()
         most = min(waiting, BATCH_MAX)
-        most_bytes = self._batch_bytes() if waiting > 1 else BATCH_BYTES
+        most_bytes = self._max_batch_bytes() if waiting > 1 else BATCH_BYTES
         self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
         if settings is None or not self._is_paced:
             return most, most_bytes * BATCHES_TOGETHER
@@ -192,7 +196,7 @@ class Topic(Outbox[_Item]):
         length = min(filter(None, (settings.max_depth_records, by_size)))
         return min(most, await self._pacer.admit(waiting, length)), most_bytes
 
-    def _batch_bytes(self) -> int:
+    def _max_batch_bytes(self) -> int:
         record = self._context.cluster.image.topics.get(self._name)
         return BATCH_BYTES if record is None else min(BATCH_BYTES, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
 
@@ -202,35 +206,37 @@ class Topic(Outbox[_Item]):
             return [QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")]
         topic = self._context.cluster.image.topics.get(self._name)
         if (partitions := 1 if topic is None else len(topic.partitions)) == 1:
-            return await self._send_to(0, items)
-        self._turn += 1
+            return await self._send_to_partition(0, items)
+        self._round_robin_counter += 1
         positions: dict[int, list[int]] = {}
         for position, (_, _, key) in enumerate(items):
-            partition = self._turn % partitions if key is None else partition_for_key(key, partitions)
+            partition = self._round_robin_counter % partitions if key is None else partition_for_key(key, partitions)
             positions.setdefault(partition, []).append(position)
         errors: dict[int, RaftmqError | None] = {}
         for partition, partition_positions in positions.items():
             errors.update(
                 zip(
                     partition_positions,
-                    await self._send_to(partition, [items[at] for at in partition_positions]),
+                    await self._send_to_partition(partition, [items[at] for at in partition_positions]),
                     strict=False,
                 )
             )
         return [errors.get(position) for position in range(len(items))]
 
-    async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
+    async def _send_to_partition(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
         """Send records in as few batches as their size allows."""
-        if len(items) == 1 or len(runs := _split_into_batches(items, self._batch_bytes())) == 1:
+        if len(items) == 1 or len(runs := _split_into_batches(items, self._max_batch_bytes())) == 1:
             return await self._send_batch(partition, items, _seal_batch(items))
         batches = [_seal_batch(run) for run in runs]
-        stored = await self._producer.append_together(partition, batches)
+        stored = await self._producer.try_append_pipelined(partition, batches)
         errors: list[RaftmqError | None] = [None] * sum(map(len, runs[:stored]))
         for run, batch in zip(runs[stored:], batches[stored:], strict=True):
             errors += await self._send_batch(partition, run, batch) or [None] * len(run)
         return errors
 
-    async def _send_batch(self, partition: int, items: list[_Item], batch: OwnBatch) -> Sequence[RaftmqError | None]:
+    async def _send_batch(
+        self, partition: int, items: list[_Item], batch: BrokerBuiltBatch
+    ) -> Sequence[RaftmqError | None]:
         try:
             await self._producer.append(partition, batch)
         except QueueFull as error:
@@ -238,12 +244,12 @@ class Topic(Outbox[_Item]):
                 return [error]
             # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
             half = len(items) // 2
-            first = await self._send_to(partition, items[:half]) or [None] * half
+            first = await self._send_to_partition(partition, items[:half]) or [None] * half
             rest = items[half:]
             rejected_bytes = len(items[half - 1][0])
             if first[-1] and not (self._rejects_by_size and any(len(item[0]) < rejected_bytes for item in rest)):
                 return [*first, *[error] * len(rest)]
-            return [*first, *(await self._send_to(partition, rest) or [None] * len(rest))]
+            return [*first, *(await self._send_to_partition(partition, rest) or [None] * len(rest))]
         except MessageTooLarge:
             text = f"message size is larger than the limit of queue {self.declared.name!r}"
             return [MessageTooLarge(text)] * len(items)
@@ -253,19 +259,19 @@ class Topic(Outbox[_Item]):
 
     # -- consuming ---------------------------------------------------------------------------------------------------
 
-    def _only_group(self) -> GroupId | None:
+    def _sole_raft_group(self) -> GroupId | None:
         """Return the Raft group of the topic's partition if it has exactly one, and otherwise None."""
-        partitions = self._record().partitions
+        partitions = self._topic_record().partitions
         return partitions[0].group if len(partitions) == 1 else None
 
-    async def _call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _call_queue_service(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Call an RPC method of raftmq's queue service for this AMQP queue, filling in the request's topic and queue
         group.
         """
         addressed: Any = request
         addressed.topic = self._name
         addressed.group = GROUP
-        return await self._broker.call(method, request, group=self._only_group())
+        return await self._broker.call(method, request, group=self._sole_raft_group())
 
     async def receive(
         self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
@@ -275,7 +281,7 @@ class Topic(Outbox[_Item]):
         request.only_existing_group = True  # a consumer must not bring a deleted queue back
         request.topic_id = self.identity  # this node may not know yet that the queue was replaced
         request.max_wait.FromMilliseconds(wait_ms)
-        if (group := self._only_group()) is not None:
+        if (group := self._sole_raft_group()) is not None:
             request.partition = 0
             request.attempt_id = attempt
             request.reuse_attempt_id = True
@@ -293,53 +299,59 @@ class Topic(Outbox[_Item]):
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
         combines_acks = request.HasField("partition")
-        settings = self._settings()
-        may_delay_acks = combines_acks and settings is not None and not acks_are_awaited(settings)
+        settings = self._queue_group_settings()
+        may_delay_acks = combines_acks and settings is not None and not may_acks_unblock_delivery(settings)
         late += len(response.acked.failures)
         return ReceiveResult(messages, response.ready, late, combines_acks, may_delay_acks)
 
     async def leave(self, worker: str) -> None:
-        await self._call(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
+        await self._call_queue_service(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         if settlement is Settlement.REJECT and self._keeps_dead_letters():
             return len(
-                (await self._call(rpc_methods.PARK, queue_pb2.ParkRequest(tokens=tokens, reason=REJECTED))).failures
+                (
+                    await self._call_queue_service(
+                        rpc_methods.PARK, queue_pb2.ParkRequest(tokens=tokens, reason=REJECTED)
+                    )
+                ).failures
             )
         if settlement in (Settlement.ACK, Settlement.REJECT):
-            return len((await self._call(rpc_methods.ACK, queue_pb2.AckRequest(tokens=tokens))).failures)
+            return len((await self._call_queue_service(rpc_methods.ACK, queue_pb2.AckRequest(tokens=tokens))).failures)
         request = queue_pb2.ReleaseRequest(tokens=tokens, undelivered=settlement is Settlement.UNDELIVERED)
-        return len((await self._call(rpc_methods.RELEASE, request)).failures)
+        return len((await self._call_queue_service(rpc_methods.RELEASE, request)).failures)
 
     def _keeps_dead_letters(self) -> bool:
         """Return whether messages that a consumer rejects are kept as dead letters instead of dropped.
 
         A declared queue that keeps dead letters only because of its delivery limit drops the rejected ones.
         """
-        settings = self._settings()
+        settings = self._queue_group_settings()
         if settings is None or settings.dead_letter_exchange:
             return True
-        is_for_limit = bool(settings.deliveries_max) and not self._is_foreign and not settings.dead_letter_topic
+        is_for_limit = bool(settings.deliveries_max) and not self._is_non_amqp_topic and not settings.dead_letter_topic
         return settings.at_end == "park" and not is_for_limit
 
     async def extend(self, tokens: Sequence[bytes]) -> None:
-        await self._call(rpc_methods.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
+        await self._call_queue_service(rpc_methods.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
 
-    async def has_dead_letters(self) -> bool:
-        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+    async def has_unrouted_dead_letters(self) -> bool:
+        described = await self._call_queue_service(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
         return any(counts.unrouted for counts in described.partitions)
 
     async def count(self, *, is_use: bool) -> int:
-        if is_use and self._record().unused_ms:
+        if is_use and self._topic_record().unused_ms:
             touch = self._broker.call(
                 rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True)
             )
             return (await asyncio.gather(touch, self.count(is_use=False)))[1]
-        if self._settings() is None:  # counting must not create a queue group
+        if self._queue_group_settings() is None:  # counting must not create a queue group
             offsets = await self._broker.call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
             return sum(bounds.last_stable_offset - bounds.log_start_offset for bounds in offsets.partitions)
-        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+        described = await self._call_queue_service(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
         return sum(counts.ready + counts.unseen + counts.waiting for counts in described.partitions)
 
     async def purge(self) -> int:
-        return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic_id=self.identity))).purged
+        return (
+            await self._call_queue_service(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic_id=self.identity))
+        ).purged

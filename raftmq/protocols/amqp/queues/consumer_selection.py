@@ -16,7 +16,7 @@ from raftmq.protocols.amqp.queues.queued_message import Message
 
 WEIGHT_MAX = 10_000
 SAMPLE = 32
-"""The number of consumers that ``are_busy`` looks at."""
+"""The number of consumers that ``have_enough_in_flight`` looks at."""
 
 
 class QueueConsumer(Protocol):
@@ -57,50 +57,50 @@ class ConsumerRotation:
     """The consumers of a queue, in round-robin order within each priority. Higher priorities are served first."""
 
     def __init__(self) -> None:
-        self._all: OrderedDict[QueueConsumer, None] = OrderedDict()
+        self._all_consumers: OrderedDict[QueueConsumer, None] = OrderedDict()
         """All consumers, oldest first."""
-        self._levels: dict[int, OrderedDict[QueueConsumer, None]] = {}
+        self._candidates_by_priority: dict[int, OrderedDict[QueueConsumer, None]] = {}
         """The consumers that may have credit, by priority. The highest priority comes first."""
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._all_consumers)
 
     def __iter__(self) -> Iterator[QueueConsumer]:
-        return iter(self._all)
+        return iter(self._all_consumers)
 
     def add(self, consumer: QueueConsumer) -> None:
-        self._all[consumer] = None
+        self._all_consumers[consumer] = None
         self.resume(consumer)
 
     def remove(self, consumer: QueueConsumer) -> None:
-        del self._all[consumer]
+        del self._all_consumers[consumer]
         self._suspend(consumer)
 
     def resume(self, consumer: QueueConsumer, *, is_next: bool = False) -> None:
         """Put a consumer that may have gained credit back into the round-robin order. A removed consumer is ignored."""
-        if consumer not in self._all:
+        if consumer not in self._all_consumers:
             return
-        if consumer.priority not in self._levels:
-            self._levels[consumer.priority] = OrderedDict()
-            self._levels = dict(sorted(self._levels.items(), reverse=True))
-        self._levels[consumer.priority].setdefault(consumer)
+        if consumer.priority not in self._candidates_by_priority:
+            self._candidates_by_priority[consumer.priority] = OrderedDict()
+            self._candidates_by_priority = dict(sorted(self._candidates_by_priority.items(), reverse=True))
+        self._candidates_by_priority[consumer.priority].setdefault(consumer)
         if is_next:
-            self._levels[consumer.priority].move_to_end(consumer, last=False)
+            self._candidates_by_priority[consumer.priority].move_to_end(consumer, last=False)
 
     def _suspend(self, consumer: QueueConsumer) -> None:
-        if (level := self._levels.get(consumer.priority)) is not None:
+        if (level := self._candidates_by_priority.get(consumer.priority)) is not None:
             level.pop(consumer, None)
             if not level:
-                del self._levels[consumer.priority]
+                del self._candidates_by_priority[consumer.priority]
 
     def _candidates(self) -> Iterator[QueueConsumer]:
-        return chain.from_iterable(self._levels.values())
+        return chain.from_iterable(self._candidates_by_priority.values())
 
     def next(self) -> QueueConsumer | None:
         """Return the consumer for the next message, or None if none has credit."""
         while (consumer := next(self._candidates(), None)) is not None:
             if consumer.credit() > 0:
-                self._levels[consumer.priority].move_to_end(consumer)
+                self._candidates_by_priority[consumer.priority].move_to_end(consumer)
                 return consumer
             self._suspend(consumer)
         return None
@@ -123,15 +123,16 @@ class ConsumerRotation:
         consumers with that priority.
         """
         return next(
-            (Demand(min(len(level), WEIGHT_MAX), priority) for priority, level in self._levels.items()), Demand()
+            (Demand(min(len(level), WEIGHT_MAX), priority) for priority, level in self._candidates_by_priority.items()),
+            Demand(),
         )
 
-    def are_busy(self) -> bool:
+    def have_enough_in_flight(self) -> bool:
         """Return whether the queue has consumers, and those next in turn have enough unacknowledged messages to stay
         busy if deliveries are briefly delayed.
         """
-        sample = self._candidates() if self._levels else self._all
-        return bool(self._all) and all(consumer.is_busy() for consumer in islice(sample, SAMPLE))
+        sample = self._candidates() if self._candidates_by_priority else self._all_consumers
+        return bool(self._all_consumers) and all(consumer.is_busy() for consumer in islice(sample, SAMPLE))
 
 
 class SingleActiveConsumer(ConsumerRotation):
@@ -144,7 +145,7 @@ class SingleActiveConsumer(ConsumerRotation):
 
     def __init__(self, *, preempts: bool) -> None:
         super().__init__()
-        self._preempts = preempts
+        self._preempts_by_priority = preempts
         self._active: QueueConsumer | None = None
         self._successor: QueueConsumer | None = None
         """The oldest consumer with the highest priority."""
@@ -158,7 +159,7 @@ class SingleActiveConsumer(ConsumerRotation):
     def remove(self, consumer: QueueConsumer) -> None:
         super().remove(consumer)
         if consumer is self._successor:
-            self._successor = max(self._all, key=attrgetter("priority"), default=None)
+            self._successor = max(self._all_consumers, key=attrgetter("priority"), default=None)
         if consumer is self._active:
             self._active = self._successor
 
@@ -166,14 +167,19 @@ class SingleActiveConsumer(ConsumerRotation):
         """Return the single active consumer, or None while a consumer of higher priority waits to take over from it."""
         active = self._active
         successor = self._successor
-        if self._preempts and active is not None and successor is not None and successor.priority > active.priority:
+        if (
+            self._preempts_by_priority
+            and active is not None
+            and successor is not None
+            and successor.priority > active.priority
+        ):
             if active.unsettled:
                 return None
             self._active = successor
         return self._active
 
     def demand(self) -> Demand:
-        return Demand(1, self._active.priority if self._preempts and self._active is not None else 0)
+        return Demand(1, self._active.priority if self._preempts_by_priority and self._active is not None else 0)
 
     def next(self) -> QueueConsumer | None:
         return self._active if self.credit(1) else None

@@ -26,7 +26,7 @@ from raftmq.protocols.amqp.queues.queue_interface import Receipt
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.queues.x_death import REJECTED, closes_cycle, dead_letter_envelope, with_death_marker
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
-from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
+from raftmq.protocols.amqp.routing import OverflowDeadLetterTarget, Route, Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -41,8 +41,8 @@ class DeadLetterRoutes:
     def __init__(self, context: AmqpContext, routes: Routes, delayed: DelayedMessages) -> None:
         self._context = context
         self._routes = routes
-        self._delayed = delayed
-        self._waiting: deque[tuple[VirtualHost, Envelope, list[str], bytes]] = deque()
+        self._delayed_messages = delayed
+        self._unrouted_dead_letters: deque[tuple[VirtualHost, Envelope, list[str], bytes]] = deque()
         """Routing one dead letter can cause the next, through any number of queues. This queue avoids the recursion."""
 
     def route_dead_letter(self, queue: str, declared: Declaration, message: Message, reason: str) -> None:
@@ -57,25 +57,27 @@ class DeadLetterRoutes:
         key = declared.arguments.get("x-dead-letter-routing-key")
         vhost = VirtualHost.from_broker_name(queue)
         envelope, keys = dead_letter_envelope(message.envelope, declared.name, reason, exchange, key, vhost)
-        self._waiting.append((vhost, envelope, keys, message.body))
-        if len(self._waiting) > 1:
+        self._unrouted_dead_letters.append((vhost, envelope, keys, message.body))
+        if len(self._unrouted_dead_letters) > 1:
             return
-        while self._waiting:
-            vhost, envelope, keys, body = self._waiting[0]
+        while self._unrouted_dead_letters:
+            vhost, envelope, keys, body = self._unrouted_dead_letters[0]
             size = len(body) + envelope.size
             self._context.calls.budget.take(size)
             route = self._routes.route_locally(vhost, envelope, keys) or Route(())
-            self._put(vhost, route, envelope, body, Receipt(self._on_receipt, size))
-            self._waiting.popleft()
+            self._put_in_queues(vhost, route, envelope, body, Receipt(self._on_receipt, size))
+            self._unrouted_dead_letters.popleft()
 
     def _on_receipt(self, receipt: Receipt) -> None:
         self._context.calls.budget.release(receipt.size)
         self._context.messages["dropped"] += receipt.error is not None
 
-    def _put(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
-        if route.delay_ms(envelope) and self._delayed.can_hold:
+    def _put_in_queues(
+        self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt
+    ) -> None:
+        if route.delay_ms(envelope) and self._delayed_messages.can_use_holding_queues:
             self._context.messages["dead_lettered"] += 1
-            self._delayed.store_until_due(
+            self._delayed_messages.store_until_due(
                 vhost, route, with_death_marker(envelope, HOLDING_QUEUE.name, vhost), body, receipt
             )
             receipt.complete_part()
@@ -83,7 +85,7 @@ class DeadLetterRoutes:
         targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
         self._context.messages["dead_lettered" if targets else "dropped"] += 1
         for target in targets:
-            put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
+            put = target.put_dead_letter if isinstance(target, OverflowDeadLetterTarget) else target.put
             put(with_death_marker(envelope, target.declared.name, vhost), body, receipt, route.delay_ms(envelope))
         receipt.complete_part()
 
@@ -116,26 +118,34 @@ class DeadLetterRoutes:
             for dead_letter in dead_letters:
                 seals = self._context.cluster.image.users.seals
                 original = envelope_of(dead_letter.record, declared.name, seals, dead_letter.append_time_ms)
-                reason = _reason(declared, dead_letter)
+                reason = _x_death_reason(declared, dead_letter)
                 envelope, keys = dead_letter_envelope(original, declared.name, reason, exchange, key, vhost)
                 route = self._routes.route_locally(vhost, envelope, keys) or await self._routes.route_after_refresh(
                     vhost, envelope, keys
                 )
-                if route.rejection or (route.fills_memory and self._context.is_memory_full):
+                if route.rejection or (route.fills_memory and self._context.is_transient_memory_full):
                     break
                 outcomes.append(asyncio.get_running_loop().create_future())
-                self._put(vhost, route, envelope, dead_letter.record.value, Receipt(partial(_resolve, outcomes[-1])))
+                self._put_in_queues(
+                    vhost,
+                    route,
+                    envelope,
+                    dead_letter.record.value,
+                    Receipt(partial(_set_outcome_from_receipt, outcomes[-1])),
+                )
         if not outcomes and exchange and exchange_key not in self._context.cluster.image.exchanges:
             raise UnknownExchange(f"dead-letter exchange {exchange!r} does not exist")
         return [await outcome for outcome in outcomes] + [False] * (len(dead_letters) - len(outcomes))
 
 
-def _reason(declared: Declaration, dead_letter: DeadLetter) -> str:
-    if dead_letter.reason == "EXPIRED" and declared.has_zero_length:  # A durable queue enforces that limit with a TTL.
+def _x_death_reason(declared: Declaration, dead_letter: DeadLetter) -> str:
+    if (
+        dead_letter.reason == "EXPIRED" and declared.has_zero_length_limit
+    ):  # A durable queue enforces that limit with a TTL.
         return "maxlen"
     return _REASONS.get(dead_letter.reason, REJECTED)
 
 
-def _resolve(outcome: asyncio.Future[bool], receipt: Receipt) -> None:
+def _set_outcome_from_receipt(outcome: asyncio.Future[bool], receipt: Receipt) -> None:
     if not outcome.done():
         outcome.set_result(receipt.error is None)

@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import structlog
 
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
-from raftmq.node.queues.lease_grace import worker_of
+from raftmq.node.queues.lease_grace import amqp_worker_name
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, WorkClass
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
@@ -107,7 +107,7 @@ class LeaseSource(Protocol):
     async def flush(self) -> None:
         """Wait until all messages that were published through this node have reached the queue."""
 
-    async def has_dead_letters(self) -> bool:
+    async def has_unrouted_dead_letters(self) -> bool:
         """Return whether this queue has dead letters that have not yet reached their destination queues."""
 
     async def count(self, *, is_use: bool) -> int: ...
@@ -144,97 +144,99 @@ class LeasedQueue(Queue):
         self._context = context
         self._flow = context.flow()
         """The flow of the newest consumer, which the work for all of this node's consumers is charged to."""
-        self._memory = Reservation(context.calls.budget, Purpose.RESPONSES, self._flow)
-        """The memory of `_surplus`."""
-        self._worker = self._new_worker()
+        self._prefetch_memory = Reservation(context.calls.budget, Purpose.RESPONSES, self._flow)
+        """The memory of `_prefetched`."""
+        self._worker_id = self._new_worker_id()
         self._attempt = secrets.token_hex(8)
         """The id of the receive calls until one gets messages. A leader that is deposed may report only a call's
         acknowledgements, although its lease is then committed. The next call collects it, so nothing overtakes it."""
-        self._surplus: deque[Message] = deque()
+        self._prefetched: deque[Message] = deque()
         """Messages that are leased but not yet delivered."""
-        self._ahead = 0
-        self._received_s = 0.0
+        self._prefetch_target = 0
+        self._last_receive_s = 0.0
         self._delivered_count = 0
-        """The number of messages delivered since `_received_s`."""
+        """The number of messages delivered since `_last_receive_s`."""
         self._leases: dict[_Lease, None] = {}
-        self._settlements: dict[Settlement, list[Message]] = {}
+        self._pending_settlements: dict[Settlement, list[Message]] = {}
         self._settled = OperationCounter()
-        self._returned = 0
+        self._last_requeue_number = 0
         """The value that `_settled` must reach before all requeued messages are back at the source."""
-        self._sending = asyncio.Lock()
+        self._settlement_lock = asyncio.Lock()
         """This lock is held while settlements are in flight, so that they become durable in order."""
-        self._is_waiting = False
+        self._is_awaiting_messages = False
         self._has_backlog = False
         """Whether more messages were ready at the last lease."""
-        self._expects_get = False
+        self._expects_basic_get = False
         """Whether a client is draining a backlog with ``basic.get``, so that its next call can carry the acks."""
         self._may_delay_acks = False
-        self._is_flowing = False
+        self._has_steady_traffic = False
         """Whether the last receive call got messages within `FLOW_MS`, and acknowledgements may be delayed."""
-        self._is_loaded = False
+        self._is_under_load = False
         """Whether the node was loaded when the last receive call ended."""
-        self._riding: list[Message] = []
+        self._piggybacked_acks: list[Message] = []
         """The messages whose acknowledgements went with a receive call that may wait long."""
         self._ack_timer: asyncio.TimerHandle | None = None
         """Sends the delayed acknowledgements, unless a call carries them first."""
-        self._delayed_since_s = 0.0
-        self._wanted = asyncio.Event()
-        self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
-        self._pulling: asyncio.Task[None] | None = None
-        self._leaving: asyncio.Task[None] | None = None
-        self._settling: asyncio.Task[None] | None = None
-        self._extending: asyncio.Task[None] | None = None
+        self._acks_delayed_since_s = 0.0
+        self._receive_wakeup = asyncio.Event()
+        self._batching_wait: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
+        self._receive_task: asyncio.Task[None] | None = None
+        self._cancel_receive_task: asyncio.Task[None] | None = None
+        self._settlement_task: asyncio.Task[None] | None = None
+        self._lease_extension_task: asyncio.Task[None] | None = None
 
-    def _new_worker(self) -> str:
-        return worker_of(self._context.cluster.node_id, secrets.token_hex(4))
+    def _new_worker_id(self) -> str:
+        return amqp_worker_name(self._context.cluster.node_id, secrets.token_hex(4))
 
     # -- leasing -----------------------------------------------------------------------------------------------------
 
     def add(self, consumer: QueueConsumer) -> None:
         self._flow = self._context.flow()
-        self._memory.release()
-        self._memory = Reservation(self._context.calls.budget, Purpose.RESPONSES, self._flow)
+        self._prefetch_memory.release()
+        self._prefetch_memory = Reservation(self._context.calls.budget, Purpose.RESPONSES, self._flow)
         super().add(consumer)
 
     def deliver_ready(self) -> None:
-        while self._surplus and (consumer := self.consumers.next()) is not None:
-            count = min(len(self._surplus), consumer.credit() if len(self.consumers) == 1 else 1)
-            consumer.deliver([self._surplus.popleft() for _ in range(count)])
+        while self._prefetched and (consumer := self.consumers.next()) is not None:
+            count = min(len(self._prefetched), consumer.credit() if len(self.consumers) == 1 else 1)
+            consumer.deliver([self._prefetched.popleft() for _ in range(count)])
             self._delivered_count += count
-        if self._memory.size and not self._surplus:
-            self._memory.release()
-        if self._gathering is not None and not self.consumers.are_busy():
+        if self._prefetch_memory.size and not self._prefetched:
+            self._prefetch_memory.release()
+        if self._batching_wait is not None and not self.consumers.have_enough_in_flight():
             self._end_batching_wait()
-        self._wanted.set()
-        if self._pulling is None and self.consumers:
-            self._pulling = self._context.spawn(self._pull(), self._flow)
+        self._receive_wakeup.set()
+        if self._receive_task is None and self.consumers:
+            self._receive_task = self._context.spawn(self._run_receive_loop(), self._flow)
 
-    async def _pull(self) -> None:
+    async def _run_receive_loop(self) -> None:
         try:
             while self.consumers:
-                self._wanted.clear()
-                if self._settled.ended < self._returned:  # requeued messages come first
-                    await self._settled.wait_until(self._returned)
-                elif len(self._surplus) < self._ahead // 2:
-                    await self._receive(min(RECEIVE_MAX, self._ahead + self.consumers.credit(RECEIVE_MAX)))
-                elif self._surplus or not self.consumers.credit(1):
+                self._receive_wakeup.clear()
+                if self._settled.ended < self._last_requeue_number:  # requeued messages come first
+                    await self._settled.wait_until(self._last_requeue_number)
+                elif len(self._prefetched) < self._prefetch_target // 2:
+                    await self._receive(min(RECEIVE_MAX, self._prefetch_target + self.consumers.credit(RECEIVE_MAX)))
+                elif self._prefetched or not self.consumers.credit(1):
                     # Otherwise they are sent with the next call, or after SURPLUS_S.
-                    if not (self._ahead and self._surplus):
+                    if not (self._prefetch_target and self._prefetched):
                         self._send_settlements()
                     await self._wait_for_credit()
                 else:
                     await self._wait_to_batch()
-                    if self._settled.ended >= self._returned and (credit := self.consumers.credit(RECEIVE_MAX)):
+                    if self._settled.ended >= self._last_requeue_number and (
+                        credit := self.consumers.credit(RECEIVE_MAX)
+                    ):
                         await self._receive(credit)
         except RaftmqError as error:
             if not isinstance(error, NotFound):
                 _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
             self.end()
         finally:
-            self._pulling = None
-            self._has_backlog = self._is_flowing = self._may_delay_acks = False
+            self._receive_task = None
+            self._has_backlog = self._has_steady_traffic = self._may_delay_acks = False
             self._send_settlements()
-            self._release_surplus()
+            self._release_prefetched()
 
     async def _wait_to_batch(self) -> None:
         """Briefly delay the next broker call while all consumers are busy, so that it carries more acknowledgements and
@@ -242,65 +244,70 @@ class LeasedQueue(Queue):
 
         Acknowledgements arrive one by one, and a call costs as much as a hundred messages within it.
         """
-        if self._gathering is None and self.consumers.are_busy():
-            self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._end_batching_wait)
-        if self._gathering is not None:
-            await self._gathering[0].wait()
+        if self._batching_wait is None and self.consumers.have_enough_in_flight():
+            self._batching_wait = (
+                asyncio.Event(),
+                asyncio.get_running_loop().call_later(GATHER_S, self._end_batching_wait),
+            )
+        if self._batching_wait is not None:
+            await self._batching_wait[0].wait()
 
     def _end_batching_wait(self) -> None:
-        if self._gathering is not None:
-            (gathered, timer), self._gathering = self._gathering, None
+        if self._batching_wait is not None:
+            (gathered, timer), self._batching_wait = self._batching_wait, None
             timer.cancel()
             gathered.set()
 
     async def _wait_for_credit(self) -> None:
         try:
-            async with asyncio.timeout_at(self._received_s + SURPLUS_S if self._surplus else None):
-                await self._wanted.wait()
+            async with asyncio.timeout_at(self._last_receive_s + SURPLUS_S if self._prefetched else None):
+                await self._receive_wakeup.wait()
         except TimeoutError:
-            self._release_surplus()
+            self._release_prefetched()
 
     async def _receive(self, credit: int) -> None:
-        call = partial(self.source.receive, self._worker, self._attempt, self.consumers.demand(), credit)
+        call = partial(self.source.receive, self._worker_id, self._attempt, self.consumers.demand(), credit)
         received = None
         began_s = asyncio.get_running_loop().time()
         try:
-            if (self._has_backlog or self._is_flowing) and self._can_carry_acks():
-                self._is_waiting = not self._has_backlog
+            if (self._has_backlog or self._has_steady_traffic) and self._can_piggyback_acks():
+                self._is_awaiting_messages = not self._has_backlog
                 with suppress(RaftmqError):  # both are then retried separately
-                    if self._is_waiting and self._is_loaded:
-                        received = await self._receive_with_riding_acks(partial(call, RIDE_ALONG_MS))
+                    if self._is_awaiting_messages and self._is_under_load:
+                        received = await self._long_poll_with_acks(partial(call, RIDE_ALONG_MS))
                     else:
-                        wait_ms = self._flow_ms() if self._is_waiting else 0
+                        wait_ms = self._receive_wait_with_acks_ms() if self._is_awaiting_messages else 0
                         received = await self._receive_with_acks(partial(call, wait_ms))
             if received is None:
                 self._has_backlog = False
-                self._is_waiting = True
-                if self._ack_timer is None or self._is_flowing:
+                self._is_awaiting_messages = True
+                if self._ack_timer is None or self._has_steady_traffic:
                     self._send_settlements()
-                received = await self._retry(partial(call, 0 if self._ahead else WAIT_MS), lambda: bool(self.consumers))
+                received = await self._retry(
+                    partial(call, 0 if self._prefetch_target else WAIT_MS), lambda: bool(self.consumers)
+                )
         finally:
-            self._is_waiting = False
+            self._is_awaiting_messages = False
         if received is not None:
             if received.messages or not received.combines_acks:
                 self._attempt = secrets.token_hex(8)
-            self._is_loaded = self._context.calls.scheduler.is_loaded
-            flow_ms = RIDE_ALONG_MS if self._is_loaded else FLOW_MS
+            self._is_under_load = self._context.calls.scheduler.is_loaded
+            flow_ms = RIDE_ALONG_MS if self._is_under_load else FLOW_MS
             is_prompt = asyncio.get_running_loop().time() - began_s < flow_ms / 1000
             self._may_delay_acks = received.may_delay_acks
-            self._is_flowing = received.may_delay_acks and is_prompt and bool(received.messages)
+            self._has_steady_traffic = received.may_delay_acks and is_prompt and bool(received.messages)
             self._has_backlog = received.ready > 0
             self._adjust_prefetch(received)
-            self._surplus += self._track_lease(received.messages)
+            self._prefetched += self._track_lease(received.messages)
             self.deliver_ready()
-            if self._surplus:
-                self._memory.resize(sum(map(len, map(_body_of, self._surplus))))
+            if self._prefetched:
+                self._prefetch_memory.resize(sum(map(len, map(_body_of, self._prefetched))))
 
-    def _flow_ms(self) -> int:
+    def _receive_wait_with_acks_ms(self) -> int:
         """Return how long a receive call that carries the pending acknowledgements may wait for a message."""
         if self._ack_timer is None:
             return FLOW_MS
-        delayed_ms = int((asyncio.get_running_loop().time() - self._delayed_since_s) * 1000)
+        delayed_ms = int((asyncio.get_running_loop().time() - self._acks_delayed_since_s) * 1000)
         return max(0, min(FLOW_MS, ACK_INTERVAL_MS - delayed_ms))
 
     def _adjust_prefetch(self, received: ReceiveResult) -> None:
@@ -312,60 +319,62 @@ class LeasedQueue(Queue):
         next, or when a delivery would be counted although this node died before making it.
         """
         now = asyncio.get_running_loop().time()
-        expected = int(self._delivered_count * SURPLUS_S / 2 / max(0.001, now - self._received_s))
+        expected = int(self._delivered_count * SURPLUS_S / 2 / max(0.001, now - self._last_receive_s))
         is_unobservable = self.declared.arguments.keys().isdisjoint(("x-max-priority", "x-delivery-limit"))
-        may = is_unobservable and self._settled.ended >= self._returned and self._delivered_count >= AHEAD_MIN
-        self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
+        may = (
+            is_unobservable and self._settled.ended >= self._last_requeue_number and self._delivered_count >= AHEAD_MIN
+        )
+        self._prefetch_target = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
         self._delivered_count = 0
-        self._received_s = now
+        self._last_receive_s = now
 
-    def _can_carry_acks(self) -> bool:
+    def _can_piggyback_acks(self) -> bool:
         """Return whether a receive call can carry the pending acknowledgements without overtaking an earlier
         acknowledgement, rejection or requeue.
         """
-        is_free = self._settling is None and not self._sending.locked() and not self._riding
-        return is_free and 0 < len(self._settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
+        is_free = self._settlement_task is None and not self._settlement_lock.locked() and not self._piggybacked_acks
+        return is_free and 0 < len(self._pending_settlements.get(Settlement.ACK, ())) <= TOKENS_MAX
 
     async def _receive_with_acks(self, call: Callable[[list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
         """Lease new messages and send pending acknowledgements in one broker call, which needs only one log entry.
 
         The call must not wait long for messages, because later settlements wait for its response.
         """
-        async with self._sending:
-            messages = self._settlements.pop(Settlement.ACK)
+        async with self._settlement_lock:
+            messages = self._pending_settlements.pop(Settlement.ACK)
             begun = self._settled.begun
             self._stop_ack_timer()
             try:
                 received = await call([message.token for message in messages])
             except BaseException:
-                self._settlements.setdefault(Settlement.ACK, []).extend(messages)
+                self._pending_settlements.setdefault(Settlement.ACK, []).extend(messages)
                 raise
             self._forget_leases(Settlement.ACK, messages, received.late)
             self._settled.advance_to(begun)
             return received
 
-    async def _receive_with_riding_acks(self, call: Callable[[list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
+    async def _long_poll_with_acks(self, call: Callable[[list[bytes]], Awaitable[ReceiveResult]]) -> ReceiveResult:
         """Like ``_receive_with_acks``, for a call that may wait long. Later settlements do not wait for it: they send
         its acknowledgements again, which is safe.
         """
-        messages = self._riding = self._settlements.pop(Settlement.ACK)
+        messages = self._piggybacked_acks = self._pending_settlements.pop(Settlement.ACK)
         begun = self._settled.begun
         self._stop_ack_timer()
         try:
             received = await call([message.token for message in messages])
         except BaseException:
-            self._take_back_riding_acks()
+            self._reclaim_piggybacked_acks()
             raise
-        if self._riding:
-            self._riding = []
+        if self._piggybacked_acks:
+            self._piggybacked_acks = []
             self._forget_leases(Settlement.ACK, messages, received.late)
             self._settled.advance_to(begun)
         return received
 
-    def _take_back_riding_acks(self) -> None:
-        if self._riding:
-            self._settlements.setdefault(Settlement.ACK, []).extend(self._riding)
-            self._riding = []
+    def _reclaim_piggybacked_acks(self) -> None:
+        if self._piggybacked_acks:
+            self._pending_settlements.setdefault(Settlement.ACK, []).extend(self._piggybacked_acks)
+            self._piggybacked_acks = []
 
     async def _retry(self, call: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
         """Repeat `call` after retriable errors. Return None once its result is no longer wanted."""
@@ -384,32 +393,34 @@ class LeasedQueue(Queue):
     def _track_lease(self, messages: list[Message]) -> list[Message]:
         if messages:
             # An acknowledgement that rides along takes up to two rounds, and should not make its lease need one.
-            lease = _Lease(messages[0].token, len(messages), idle_rounds=1 + self._is_loaded)
+            lease = _Lease(messages[0].token, len(messages), idle_rounds=1 + self._is_under_load)
             self._leases[lease] = None
             for message in messages:
                 message.place = lease
-            self._extending = self._extending or self._context.spawn(self._extend(), self._flow, WorkClass.RELEASING)
+            self._lease_extension_task = self._lease_extension_task or self._context.spawn(
+                self._keep_extending_leases(), self._flow, WorkClass.RELEASING
+            )
         return messages
 
-    def _release_surplus(self) -> None:
-        self._ahead = 0
-        if self._surplus:
-            surplus = self._surplus
-            self._surplus = deque()
+    def _release_prefetched(self) -> None:
+        self._prefetch_target = 0
+        if self._prefetched:
+            surplus = self._prefetched
+            self._prefetched = deque()
             for message in surplus:
                 message.body = b""
-            self._memory.release()
+            self._prefetch_memory.release()
             self.settle(Settlement.UNDELIVERED, surplus)
 
     def remove(self, consumer: QueueConsumer) -> None:
         super().remove(consumer)
         if not self.consumers and not self.is_gone:
-            self._leaving = self._leaving or self._context.spawn(
+            self._cancel_receive_task = self._cancel_receive_task or self._context.spawn(
                 self._cancel_pending_receive(), self._flow, WorkClass.RELEASING
             )
         self._send_settlements()
         self._end_batching_wait()
-        self._wanted.set()
+        self._receive_wakeup.set()
 
     async def _cancel_pending_receive(self) -> None:
         """Cancel the pending receive call after the last local consumer has left, so that a consumer on another node
@@ -419,31 +430,31 @@ class LeasedQueue(Queue):
         reach the next consumer after the others.
         """
         try:
-            if not self._is_waiting:
+            if not self._is_awaiting_messages:
                 await self._settled.wait_until_caught_up()  # the next worker starts with the requeued messages
             while not self.consumers:
                 with suppress(RaftmqError):
-                    async with self._sending:
-                        await self.source.leave(self._worker)
-                if self._pulling is None or (await asyncio.wait({self._pulling}, timeout=PAUSE_S))[0]:
+                    async with self._settlement_lock:
+                        await self.source.leave(self._worker_id)
+                if self._receive_task is None or (await asyncio.wait({self._receive_task}, timeout=PAUSE_S))[0]:
                     return  # otherwise the leave overtook the receive that it should end
         finally:
-            self._leaving = None
+            self._cancel_receive_task = None
 
     # -- settling ----------------------------------------------------------------------------------------------------
 
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
-        is_any_due = bool(self._settlements) and self._ack_timer is None
-        self._settlements.setdefault(settlement, []).extend(messages)
+        is_any_due = bool(self._pending_settlements) and self._ack_timer is None
+        self._pending_settlements.setdefault(settlement, []).extend(messages)
         self._settled.begun += 1
         if settlement is Settlement.REQUEUE or settlement is Settlement.UNDELIVERED:
-            self._returned = self._settled.begun
+            self._last_requeue_number = self._settled.begun
             self._delivered_count = 0
-            if self._ahead:
-                self._release_surplus()  # they go behind the requeued messages
-        if settlement is Settlement.ACK and self._has_backlog and self._pulling is not None:
-            self._wanted.set()  # it is sent with the next receive call
-        elif settlement is Settlement.ACK and (self._expects_get or self._may_delay_acks) and not is_any_due:
+            if self._prefetch_target:
+                self._release_prefetched()  # they go behind the requeued messages
+        if settlement is Settlement.ACK and self._has_backlog and self._receive_task is not None:
+            self._receive_wakeup.set()  # it is sent with the next receive call
+        elif settlement is Settlement.ACK and (self._expects_basic_get or self._may_delay_acks) and not is_any_due:
             self._ack_timer = self._ack_timer or self._start_ack_timer()
         else:
             self._send_settlements()
@@ -451,25 +462,25 @@ class LeasedQueue(Queue):
     def _start_ack_timer(self) -> asyncio.TimerHandle:
         loop = asyncio.get_running_loop()
         interval_s = ACK_INTERVAL_MS / 1000
-        now = self._delayed_since_s = loop.time()
-        if self._is_flowing and not self._is_loaded:
+        now = self._acks_delayed_since_s = loop.time()
+        if self._has_steady_traffic and not self._is_under_load:
             due = now + FLOW_MS / 1000
-        elif self._expects_get:
+        elif self._expects_basic_get:
             due = now + GATHER_S
         else:
             due = (now // interval_s + 1) * interval_s
-        return loop.call_at(due, self._end_ack_wait, due)
+        return loop.call_at(due, self._on_ack_timer, due)
 
-    def _end_ack_wait(self, due_s: float) -> None:
+    def _on_ack_timer(self, due_s: float) -> None:
         """Send the delayed acknowledgements, or wait for one more interval if the node is loaded.
 
         One long wait would end in the next burst if bursts came at just that interval, and delay its messages.
         """
-        self._expects_get = False
+        self._expects_basic_get = False
         self._ack_timer = None
-        next_s = min(due_s + ACK_INTERVAL_MS / 1000, self._delayed_since_s + RIDE_ALONG_MS / 1000)
+        next_s = min(due_s + ACK_INTERVAL_MS / 1000, self._acks_delayed_since_s + RIDE_ALONG_MS / 1000)
         if next_s > due_s and self._may_delay_acks and self._context.calls.scheduler.is_loaded:
-            self._ack_timer = asyncio.get_running_loop().call_at(next_s, self._end_ack_wait, next_s)
+            self._ack_timer = asyncio.get_running_loop().call_at(next_s, self._on_ack_timer, next_s)
         else:
             self._send_settlements()
 
@@ -480,17 +491,17 @@ class LeasedQueue(Queue):
 
     def _send_settlements(self) -> None:
         self._stop_ack_timer()
-        self._take_back_riding_acks()
-        if self._settling is None and self._settlements:
-            self._settling = self._context.spawn(self._settle_all(), self._flow, WorkClass.RELEASING)
+        self._reclaim_piggybacked_acks()
+        if self._settlement_task is None and self._pending_settlements:
+            self._settlement_task = self._context.spawn(self._settle_all(), self._flow, WorkClass.RELEASING)
 
     async def _settle_all(self) -> None:
         try:
-            while self._settlements and self._ack_timer is None:
+            while self._pending_settlements and self._ack_timer is None:
                 await self._wait_to_batch()
-                async with self._sending:
-                    settlements = self._settlements
-                    self._settlements = {}
+                async with self._settlement_lock:
+                    settlements = self._pending_settlements
+                    self._pending_settlements = {}
                     begun = self._settled.begun
                     self._stop_ack_timer()
                     for settlement, messages in settlements.items():
@@ -498,11 +509,15 @@ class LeasedQueue(Queue):
                         for at in range(0, len(messages), step):
                             await self._settle(settlement, messages[at : at + step])
                     self._settled.advance_to(begun)
-                if self._has_backlog and self._pulling is not None and self._settlements.keys() == {Settlement.ACK}:
-                    self._wanted.set()
+                if (
+                    self._has_backlog
+                    and self._receive_task is not None
+                    and self._pending_settlements.keys() == {Settlement.ACK}
+                ):
+                    self._receive_wakeup.set()
                     return
         finally:
-            self._settling = None
+            self._settlement_task = None
 
     async def _settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
         tokens = [message.token for message in messages]
@@ -529,7 +544,7 @@ class LeasedQueue(Queue):
             if not lease.left:
                 del self._leases[lease]
 
-    async def _extend(self) -> None:
+    async def _keep_extending_leases(self) -> None:
         try:
             while self._leases and not self.is_gone:
                 await asyncio.sleep(EXTEND_EVERY_S)
@@ -540,12 +555,12 @@ class LeasedQueue(Queue):
                     with suppress(RaftmqError):  # the next round retries, and leases do not expire without a leader
                         await self.source.extend(tokens[at : at + TOKENS_MAX])
         finally:
-            self._extending = None
+            self._lease_extension_task = None
 
     # -- operations of channels --------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        await self._until_all_is_there()
+        await self._flush_publishes_and_requeues()
         self._send_settlements()
         await self._settled.wait_until_caught_up()
 
@@ -554,21 +569,21 @@ class LeasedQueue(Queue):
             async with asyncio.timeout(DEAD_LETTER_WAIT_S):
                 self._send_settlements()
                 await self._settled.wait_until_caught_up()
-                while await self.source.has_dead_letters():  # noqa: ASYNC110  it asks another node
+                while await self.source.has_unrouted_dead_letters():  # noqa: ASYNC110  it asks another node
                     await asyncio.sleep(PAUSE_S / 10)
 
-    async def _until_all_is_there(self) -> None:
+    async def _flush_publishes_and_requeues(self) -> None:
         self._end_batching_wait()
         await self.source.flush()
-        if self._leaving is not None:
-            await asyncio.wait({self._leaving})
-        self._release_surplus()
-        await self._settled.wait_until(self._returned)
+        if self._cancel_receive_task is not None:
+            await asyncio.wait({self._cancel_receive_task})
+        self._release_prefetched()
+        await self._settled.wait_until(self._last_requeue_number)
 
     async def get(self) -> tuple[Message | None, int]:
         """Lease one message. Pending acknowledgements go in the same call, so that both need one log entry."""
-        await self._until_all_is_there()  # the previous acknowledgement may still be pending
-        worker = self._new_worker()
+        await self._flush_publishes_and_requeues()  # the previous acknowledgement may still be pending
+        worker = self._new_worker_id()
         received = None
         receive = partial(self.source.receive, worker, secrets.token_hex(8), Demand(), 1)
 
@@ -579,13 +594,13 @@ class LeasedQueue(Queue):
 
         self._stop_ack_timer()
         try:
-            if self._expects_get and self._can_carry_acks():
+            if self._expects_basic_get and self._can_piggyback_acks():
                 with suppress(RaftmqError):  # both are then retried separately
                     received = await self._receive_with_acks(partial(receive, 0))
         finally:
             self._send_settlements()
         received = received or await self._retry(call, lambda: not self.is_gone) or ReceiveResult([], 0)
-        self._expects_get = received.combines_acks and received.ready > 0
+        self._expects_basic_get = received.combines_acks and received.ready > 0
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):
                 await self.source.leave(worker)

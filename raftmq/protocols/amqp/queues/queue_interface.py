@@ -35,23 +35,23 @@ class Receipt:
     `ended`.
     """
 
-    __slots__ = ("_ended", "error", "left", "size")
+    __slots__ = ("_on_complete", "error", "left", "size")
 
     def __init__(self, ended: Callable[[Receipt], None], size: int = 0) -> None:
         self.left = 1
         self.size = size
         self.error: RaftmqError | None = None
         """The reason why a queue did not accept the message."""
-        self._ended = ended
+        self._on_complete = ended
 
     def complete_part(self, error: RaftmqError | None = None) -> None:
         self.error = self.error or error
         self.left -= 1
         if not self.left:
-            self._ended(self)
+            self._on_complete(self)
 
 
-class Target(Protocol):
+class PublishTarget(Protocol):
     """The interface through which publishers put messages into a queue."""
 
     @property

@@ -19,13 +19,13 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.records.headers import DEATH_VALID_IN as VALID_IN
 from raftmq.core.records.headers import LAST_DEATH_QUEUE
 from raftmq.protocols.amqp.wire.field_tables import Timestamp
-from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key
 
 REJECTED = "rejected"
 """The reason of a message that a client has rejected."""
 
 
-def from_client(envelope: Envelope) -> Envelope:
+def mark_history_untrusted(envelope: Envelope) -> Envelope:
     """Return a published message's envelope, with any client-supplied ``x-death`` history marked as untrusted."""
     headers = envelope.headers
     if "x-death" in headers or LAST_DEATH_QUEUE in headers or VALID_IN in headers:
@@ -64,7 +64,7 @@ def dead_letter_envelope(
     if (expiration := envelope.properties.get("expiration")) is not None:
         death["original-expiration"] = expiration.decode()
     is_trusted = envelope.headers.get(VALID_IN) in (None, vhost.broker_name(queue))
-    history = _deaths(envelope) if is_trusted else []
+    history = _history_entries(envelope) if is_trusted else []
     others = []
     for before in history:
         if (before.get("queue"), before.get("reason")) != (queue, reason):
@@ -78,11 +78,11 @@ def dead_letter_envelope(
     headers |= {f"x-last-death-{name}": value for name, value in summary.items()}
     if key is not None:
         headers["CC"], keys = None, []
-    route = route_of(exchange, envelope.raw_key if key is None else key)
+    route = encode_exchange_and_key(exchange, envelope.raw_routing_key if key is None else key)
     return envelope.with_changes(route, headers, expiration=None), keys
 
 
-def _deaths(envelope: Envelope) -> list[dict[str, Any]]:
+def _history_entries(envelope: Envelope) -> list[dict[str, Any]]:
     """Return the entries of the ``x-death`` header, newest first."""
     deaths = envelope.headers.get("x-death")
     return [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
@@ -92,7 +92,7 @@ def closes_cycle(dead_letter: Envelope, queue: str) -> bool:
     """Return whether dead-lettering a message to `queue` would form a cycle: it was dead-lettered from that queue
     before, and no client has rejected it since.
     """
-    for death in _deaths(dead_letter):
+    for death in _history_entries(dead_letter):
         if death.get("reason") == REJECTED:
             return False
         if death.get("queue") == queue:

@@ -16,7 +16,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
-from raftmq.core.records.headers import is_text
+from raftmq.core.records.headers import is_utf8
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.message_envelope import SMALL_BYTES
 
@@ -25,10 +25,10 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 def default_type(value: bytes) -> str:
     """Return the type of a header for which none is stored: a string if it is UTF-8, and otherwise a byte array."""
-    return "S" if is_text(value) else "x"
+    return "S" if is_utf8(value) else "x"
 
 
-def to_header(written: bytes) -> tuple[str, bytes] | None:
+def to_record_header(written: bytes) -> tuple[str, bytes] | None:
     """Convert a valid encoded AMQP field value to a record header value. Return a pair: the AMQP type codes that are
     needed to convert it back, and the header value.
 
@@ -36,10 +36,10 @@ def to_header(written: bytes) -> tuple[str, bytes] | None:
     """
     if written[0] in b"Sx":
         return chr(written[0]), written[5:]
-    return _cached_to_header(written) if len(written) <= SMALL_BYTES else _to_header(written)
+    return _cached_to_header(written) if len(written) <= SMALL_BYTES else _to_record_header(written)
 
 
-def from_header(types: str, value: bytes) -> bytes:
+def from_record_header(types: str, value: bytes) -> bytes:
     """Convert a record header value back to an AMQP value of the stored `types`, or of the default type if it is not
     valid for them.
     """
@@ -47,23 +47,23 @@ def from_header(types: str, value: bytes) -> bytes:
         return types.encode() + field_tables.encode_long_string(value)
     if types:
         is_small = len(types) + len(value) <= SMALL_BYTES
-        if written := _cached_from_header(types, value) if is_small else _from_header(types, value):
+        if written := _cached_from_header(types, value) if is_small else _from_record_header(types, value):
             return written
     return default_type(value).encode() + field_tables.encode_long_string(value)
 
 
-def _to_header(written: bytes) -> tuple[str, bytes] | None:
+def _to_record_header(written: bytes) -> tuple[str, bytes] | None:
     types, value = _as_text(written)
     return (types, value) if _parse_value(types, value) == written else None
 
 
-def _from_header(types: str, value: bytes) -> bytes | None:
+def _from_record_header(types: str, value: bytes) -> bytes | None:
     written = _parse_value(types, value)
     return written if written and _as_text(written) == (types, value) else None
 
 
-_cached_to_header = lru_cache(1_024)(_to_header)
-_cached_from_header = lru_cache(1_024)(_from_header)
+_cached_to_header = lru_cache(1_024)(_to_record_header)
+_cached_from_header = lru_cache(1_024)(_from_record_header)
 
 
 def _as_text(written: bytes) -> tuple[str, bytes]:
@@ -85,7 +85,7 @@ def _as_json(written: bytes, types: list[str]) -> Any:
         case "F":
             return {name: _as_json(item, types) for name, item in field_tables.split_entries(written[5:]).items()}
         case "A":
-            return [_as_json(item, types) for item in field_tables.items_of(written)]
+            return [_as_json(item, types) for item in field_tables.split_array_items(written)]
         case "S":
             return written[5:].decode(errors="surrogateescape")
         case "x":

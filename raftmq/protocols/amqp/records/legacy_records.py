@@ -12,7 +12,12 @@ from decimal import Decimal
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, RECORD_HEADERS_MAX
 from raftmq.core.records.headers import LEGACY_AMQP_ENVELOPE, ROUTING_KEY, Header
-from raftmq.protocols.amqp.records.properties_header import PROPERTY_HEADERS, Layout, TableLayout, other_properties
+from raftmq.protocols.amqp.records.properties_header import (
+    PROPERTY_HEADERS,
+    PropertiesLayout,
+    TableLayout,
+    properties_without_own_header,
+)
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -23,7 +28,7 @@ def legacy_headers(envelope: Envelope) -> list[Header]:
     properties = envelope.properties.items()
     return [
         (LEGACY_AMQP_ENVELOPE, envelope.whole),
-        (ROUTING_KEY, envelope.raw_key),
+        (ROUTING_KEY, envelope.raw_routing_key),
         *[(PROPERTY_HEADERS[name], value) for name, value in properties if name in PROPERTY_HEADERS],
         *_duplicated_headers(envelope),
     ]
@@ -53,7 +58,7 @@ def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
         return None
 
 
-def legacy_layout(envelope: Envelope) -> Layout:
+def legacy_layout(envelope: Envelope) -> PropertiesLayout:
     """Extract the exchange, header types and other properties from a legacy-format AMQP message. The legacy format
     stores these only in its "amqp" record header.
 
@@ -70,4 +75,4 @@ def legacy_layout(envelope: Envelope) -> Layout:
             if name not in types
         ]
         table = TableLayout(types, tuple(unmapped))
-    return Layout(envelope.raw_exchange, other_properties(envelope.properties), table)
+    return PropertiesLayout(envelope.raw_exchange, properties_without_own_header(envelope.properties), table)

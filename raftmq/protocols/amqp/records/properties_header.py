@@ -46,7 +46,7 @@ class TableLayout(NamedTuple):
     """The position of the entry that became the record's key."""
 
 
-class Layout(NamedTuple):
+class PropertiesLayout(NamedTuple):
     """The parsed record header "amqp:properties". `table` is None if the message has no header table."""
 
     exchange: bytes
@@ -54,12 +54,12 @@ class Layout(NamedTuple):
     table: TableLayout | None
 
 
-def other_properties(properties: Properties) -> Properties:
+def properties_without_own_header(properties: Properties) -> Properties:
     """Return the AMQP properties that are not stored in a record header of their own."""
     return {name: value for name, value in properties.items() if name in _NUMBER_BYTES or name in _TEXTS}
 
 
-def write_layout(layout: Layout) -> bytes:
+def encode_layout(layout: PropertiesLayout) -> bytes:
     document: dict[str, object] = {"exchange": layout.exchange.decode(errors="surrogateescape")}
     for name, value in layout.properties.items():
         document[name] = value.decode(errors="surrogateescape") if name in _TEXTS else int.from_bytes(value, "big")
@@ -72,13 +72,13 @@ def write_layout(layout: Layout) -> bytes:
     return _encode(document).encode()
 
 
-def read_layout(written: bytes) -> Layout | None:
+def read_layout(written: bytes) -> PropertiesLayout | None:
     """Parse the record header "amqp:properties", or return None if it is malformed. Callers must not modify the
     result."""
     return _cached_layout(written) if len(written) <= SMALL_BYTES else _parse_layout(written)
 
 
-def _parse_layout(written: bytes) -> Layout | None:
+def _parse_layout(written: bytes) -> PropertiesLayout | None:
     try:
         document = json.loads(written)
         exchange = _encode_short_string(document["exchange"])
@@ -87,13 +87,15 @@ def _parse_layout(written: bytes) -> Layout | None:
             if name in document:
                 properties[name] = document[name].to_bytes(size, "big")
         if "headers" not in document:
-            return Layout(exchange, properties, None)
+            return PropertiesLayout(exchange, properties, None)
         types = {name: "".join(letters) for name, letters in document["headers"].items()}
-        unmapped = tuple((_position(at), base64.b64decode(entry)) for at, entry in document.get("unmapped", ()))
-        key_position = _position(document["key_position"]) if "key_position" in document else None
+        unmapped = tuple(
+            (_parse_header_position(at), base64.b64decode(entry)) for at, entry in document.get("unmapped", ())
+        )
+        key_position = _parse_header_position(document["key_position"]) if "key_position" in document else None
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
-    return Layout(exchange, properties, TableLayout(types, unmapped, key_position))
+    return PropertiesLayout(exchange, properties, TableLayout(types, unmapped, key_position))
 
 
 _cached_layout = lru_cache(256)(_parse_layout)
@@ -105,7 +107,7 @@ def _encode_short_string(text: str) -> bytes:
     return value
 
 
-def _position(number: int) -> int:
+def _parse_header_position(number: int) -> int:
     if not 0 <= int(number) < 2**31:
         raise ValueError("a header position in the stored AMQP properties is out of range")
     return int(number)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, PRIORITY_MAX, TIMESTAMP_MAX_MS
-from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, Seals, is_altered_copy
+from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SEAL_HEADERS, HeaderSigner, is_altered_copy
 from raftmq.core.records.headers import (
     DEATH_VALID_IN,
     LEGACY_AMQP_ENVELOPE,
@@ -25,27 +25,32 @@ from raftmq.core.records.headers import (
     SQS_ID,
     TOMBSTONE,
     Header,
-    describe_headers,
     join_long_values,
     last_by_name,
+    pack_headers_as_json,
     split_long_value,
 )
 from raftmq.core.records.protobuf_wire import varint
-from raftmq.protocols.amqp.records.header_values import default_type, from_header, to_header
+from raftmq.protocols.amqp.records.header_values import default_type, from_record_header, to_record_header
 from raftmq.protocols.amqp.records.legacy_records import legacy_envelope, legacy_headers, legacy_layout
 from raftmq.protocols.amqp.records.properties_header import (
     KEY,
     LAYOUT,
     PROPERTY_HEADERS,
-    Layout,
+    PropertiesLayout,
     TableLayout,
-    other_properties,
+    encode_layout,
+    properties_without_own_header,
     read_layout,
-    write_layout,
 )
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
-from raftmq.protocols.amqp.wire.message_envelope import SMALL_BYTES, Envelope, route_of, write_properties
+from raftmq.protocols.amqp.wire.message_envelope import (
+    SMALL_BYTES,
+    Envelope,
+    encode_exchange_and_key,
+    encode_properties,
+)
 from raftmq.v1 import types_pb2
 
 UNVERIFIED_USER = "raftmq-unverified-user-id"
@@ -78,19 +83,20 @@ def serialize_record(
     deliver_at_ms: int = 0,
     expires_at_ms: int = 0,
     *,
-    seals: Seals = NO_SEALS,
+    seals: HeaderSigner = NO_SEALS,
     is_legacy: bool = False,
 ) -> bytes:
     """Serialize an AMQP message as one record of the protobuf message ``RecordSet``.
 
     The broker's signature (seal) authenticates a ``user_id`` and a dead letter's origin. Pass `seals` only if the
-    former has been verified, and the envelope comes from ``x_death.from_client`` or ``x_death.with_death_marker``.
+    former has been verified, and the envelope comes from ``x_death.mark_history_untrusted`` or
+    ``x_death.with_death_marker``.
 
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.
     """
     if envelope.as_record is None or envelope.as_record[0] != is_legacy:
-        envelope.as_record = is_legacy, _without_body(envelope, is_legacy)
+        envelope.as_record = is_legacy, _serialize_envelope(envelope, is_legacy)
     rest = envelope.as_record[1]
     if priority or deliver_at_ms or expires_at_ms:
         times = types_pb2.Record(priority=priority, deliver_at_ms=deliver_at_ms, expires_at_ms=expires_at_ms)
@@ -104,7 +110,7 @@ def serialize_record(
     return b"".join((_RECORD, varint(1 + len(length) + len(body) + len(rest)), _VALUE, length, body, rest))
 
 
-def key_of(envelope: Envelope) -> bytes | None:
+def record_key_of(envelope: Envelope) -> bytes | None:
     """Return the record key that a message sets in its "raftmq-key" header, or None if it has none."""
     key = envelope.headers.get(KEY)
     if isinstance(key, str):
@@ -114,7 +120,7 @@ def key_of(envelope: Envelope) -> bytes | None:
     return None
 
 
-def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
+def _serialize_envelope(envelope: Envelope, is_legacy: bool) -> bytes:
     properties = envelope.properties
     if is_legacy:
         written = _serialize_headers(legacy_headers(envelope))
@@ -122,9 +128,9 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
         table_layout = None
         written = b""
         if (table := properties.get("headers")) is not None:
-            table_layout, written = _cached_table(table) if len(table) <= SMALL_BYTES else _mapped_table(table)
-        layout = Layout(envelope.raw_exchange, other_properties(properties), table_layout)
-        headers = [(LAYOUT, write_layout(layout)), (ROUTING_KEY, envelope.raw_key)]
+            table_layout, written = _cached_table(table) if len(table) <= SMALL_BYTES else _convert_header_table(table)
+        layout = PropertiesLayout(envelope.raw_exchange, properties_without_own_header(properties), table_layout)
+        headers = [(LAYOUT, encode_layout(layout)), (ROUTING_KEY, envelope.raw_routing_key)]
         headers += [(PROPERTY_HEADERS[name], value) for name, value in properties.items() if name in PROPERTY_HEADERS]
         written = _serialize_headers(headers) + written
     if 0 < (timestamp_ms := int.from_bytes(properties.get("timestamp", b""), "big") * 1000) <= TIMESTAMP_MAX_MS:
@@ -132,7 +138,7 @@ def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:
     return written
 
 
-def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
+def _convert_header_table(table: bytes) -> tuple[TableLayout, bytes]:
     """Convert an AMQP header table to a record's key and headers. Return a pair: the value types and entry positions
     that are needed to rebuild the table, and the serialized key and headers.
     """
@@ -146,7 +152,7 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
     key = b""
     for position, (name, written) in enumerate(entries.items()):
         is_valid_name = name and name.isprintable() and name != LAYOUT and name not in SEAL_HEADERS
-        if not is_valid_name or len(headers) >= _TABLE_HEADERS_MAX or (mapped := to_header(written)) is None:
+        if not is_valid_name or len(headers) >= _TABLE_HEADERS_MAX or (mapped := to_record_header(written)) is None:
             unmapped.append((position, field_tables.encode_short_string(name) + written))
             continue
         letters, value = mapped
@@ -160,7 +166,7 @@ def _mapped_table(table: bytes) -> tuple[TableLayout, bytes]:
     return TableLayout(types, tuple(unmapped), key_position), key + _serialize_headers(headers)
 
 
-_cached_table = lru_cache(256)(_mapped_table)
+_cached_table = lru_cache(256)(_convert_header_table)
 
 
 def _serialize_headers(headers: Iterable[Header]) -> bytes:
@@ -182,14 +188,16 @@ def _serialize_header_name(name: str) -> bytes:
 # -- from record to message --------------------------------------------------------------------------------------------
 
 
-def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, append_time_ms: int = 0) -> Envelope:
+def envelope_of(
+    record: types_pb2.Record, queue: str, seals: HeaderSigner = NO_SEALS, append_time_ms: int = 0
+) -> Envelope:
     """Return the AMQP exchange, routing key and properties with which to deliver a record from `queue`, whichever
     protocol wrote the record.
     """
     headers = tuple([(header.name, header.value) for header in record.headers])
     key = record.key if record.HasField("key") else None
     size = sum([len(name) + len(value) + 8 for name, value in headers], len(key or b""))
-    convert = _cached_envelope if size <= SMALL_BYTES else _envelope
+    convert = _cached_envelope if size <= SMALL_BYTES else _restore_or_build_envelope
     envelope = convert(headers, key, not record.HasField("value"), queue, record.timestamp_ms // 1000, record.priority)
     message_id = envelope.properties.get("message_id")
     if message_id is not None and (SQS_ID, message_id) in headers and is_altered_copy(record):
@@ -200,7 +208,7 @@ def envelope_of(record: types_pb2.Record, queue: str, seals: Seals = NO_SEALS, a
     return envelope.with_changes(headers={UNVERIFIED_USER: user.decode(errors="surrogateescape")}, user_id=None)
 
 
-def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | None]:
+def try_fast_header_lookup(record: types_pb2.Record, name: str) -> tuple[bool, bytes | None]:
     """Look up an application's message header much faster than `envelope_of` does. Return a pair: whether that was
     possible, and the header's string or byte array, or None if the message lacks it.
     """
@@ -221,17 +229,17 @@ def plain_header(record: types_pb2.Record, name: str) -> tuple[bool, bytes | Non
 
 def published_envelope(headers: Sequence[Header]) -> Envelope | None:
     """Rebuild the AMQP envelope from a record's headers, or return None if they did not come from an AMQP message."""
-    return _restore_envelope(_content(headers), None, False, "")
+    return _restore_envelope(_headers_without_seals(headers), None, False, "")
 
 
-def _content(headers: Iterable[Header]) -> list[Header]:
+def _headers_without_seals(headers: Iterable[Header]) -> list[Header]:
     return [header for header in join_long_values(headers) if header[0] not in SEAL_HEADERS]
 
 
-def _envelope(
+def _restore_or_build_envelope(
     stored: Sequence[Header], key: bytes | None, is_tombstone: bool, queue: str, timestamp_s: int, priority: int
 ) -> Envelope:
-    headers = _content(stored)
+    headers = _headers_without_seals(stored)
     if (envelope := _restore_envelope(headers, key, is_tombstone, queue)) is not None:
         return envelope
     properties = {"delivery_mode": b"\2"}
@@ -241,10 +249,12 @@ def _envelope(
         properties["priority"] = bytes([min(priority, PRIORITY_MAX)])
     if 0 < len(message_id := dict(headers).get(SQS_ID, b"")) <= field_tables.SHORT_BYTES_MAX:
         properties["message_id"] = message_id
-    return _assemble_envelope(Layout(b"", properties, None), headers, key, is_tombstone, queue, is_foreign=True)
+    return _assemble_envelope(
+        PropertiesLayout(b"", properties, None), headers, key, is_tombstone, queue, is_foreign=True
+    )
 
 
-_cached_envelope = lru_cache(256)(_envelope)
+_cached_envelope = lru_cache(256)(_restore_or_build_envelope)
 
 
 def _restore_envelope(headers: list[Header], key: bytes | None, is_tombstone: bool, queue: str) -> Envelope | None:
@@ -252,7 +262,7 @@ def _restore_envelope(headers: list[Header], key: bytes | None, is_tombstone: bo
     other record.
     """
     if (legacy := legacy_envelope(headers)) is not None:
-        if key is None and not is_tombstone and headers == _content(legacy_headers(legacy)):
+        if key is None and not is_tombstone and headers == _headers_without_seals(legacy_headers(legacy)):
             return legacy
         return _assemble_envelope(legacy_layout(legacy), headers[1:], key, is_tombstone, queue)
     position = next((at for at, (name, _) in enumerate(headers) if name == LAYOUT), None)
@@ -263,7 +273,7 @@ def _restore_envelope(headers: list[Header], key: bytes | None, is_tombstone: bo
 
 
 def _assemble_envelope(
-    layout: Layout,
+    layout: PropertiesLayout,
     headers: list[Header],
     key: bytes | None,
     is_tombstone: bool,
@@ -292,9 +302,9 @@ def _assemble_envelope(
         routing_key = queue.encode()
     if values or other or layout.table is not None:
         properties["headers"] = b""
-        max_bytes = PROPERTIES_BYTES_MAX - len(write_properties(properties)) - is_foreign * _SPARE_BYTES
+        max_bytes = PROPERTIES_BYTES_MAX - len(encode_properties(properties)) - is_foreign * _SPARE_BYTES
         properties["headers"] = _encode_header_table(table, values, other, max_bytes)
-    return Envelope(route_of(layout.exchange, routing_key), write_properties(properties))
+    return Envelope(encode_exchange_and_key(layout.exchange, routing_key), encode_properties(properties))
 
 
 def _encode_header_table(layout: TableLayout, values: dict[str, bytes], other: list[Header], max_bytes: int) -> bytes:
@@ -305,14 +315,16 @@ def _encode_header_table(layout: TableLayout, values: dict[str, bytes], other: l
     for header in values.items():
         name, value = header
         if len(encoded := name.encode()) <= field_tables.SHORT_BYTES_MAX:
-            entries.append((header, bytes((len(encoded),)) + encoded + from_header(layout.types.get(name, ""), value)))
+            entries.append(
+                (header, bytes((len(encoded),)) + encoded + from_record_header(layout.types.get(name, ""), value))
+            )
         else:
             other.append(header)
     placed = []
     if layout.key_position is not None and entries and entries[-1][0][0] == KEY:
         placed.append((layout.key_position, entries.pop()))
     for position, entry in layout.unmapped:
-        name = field_tables.read_short(entry, 0)[0].decode(errors="replace")
+        name = field_tables.read_short_string(entry, 0)[0].decode(errors="replace")
         if name not in values:  # otherwise a program has set this header since
             placed.append((position, ((name, entry), entry)))
     for position, item in sorted(placed):
@@ -329,5 +341,5 @@ def _encode_header_table(layout: TableLayout, values: dict[str, bytes], other: l
         else:
             other.append(header)
     return b"".join(kept) + field_tables.encode_bare_table(
-        {OTHER_HEADERS: describe_headers(other, free_bytes).decode()}
+        {OTHER_HEADERS: pack_headers_as_json(other, free_bytes).decode()}
     )

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.core.metadata.policy_definitions import interval_ms
+from raftmq.core.metadata.policy_definitions import parse_interval_ms
 from raftmq.core.records.batch import TIMESTAMP_MAX_MS
-from raftmq.core.records.headers import is_text
-from raftmq.protocols.amqp.records.record_mapping import plain_header
+from raftmq.core.records.headers import is_utf8
+from raftmq.protocols.amqp.records.record_mapping import try_fast_header_lookup
 from raftmq.protocols.amqp.wire.errors import precondition_failed
 from raftmq.protocols.amqp.wire.field_tables import Table, Timestamp
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -32,7 +32,7 @@ class Subscription:
     filters: frozenset[str] | None = None
     matches_unfiltered: bool = False
 
-    def wants(self, envelope: Envelope) -> bool:
+    def matches_filter(self, envelope: Envelope) -> bool:
         if self.filters is None:
             return True
         value = envelope.headers.get(FILTER_VALUE)
@@ -56,13 +56,13 @@ class CombinedFilter:
             return self._wants_all
         return subscription.filters <= self._filters and subscription.matches_unfiltered <= self._matches_unfiltered
 
-    def may_want(self, record: types_pb2.Record) -> bool:
+    def may_match(self, record: types_pb2.Record) -> bool:
         if self._wants_all:
             return True
-        is_known, value = plain_header(record, FILTER_VALUE)
+        is_known, value = try_fast_header_lookup(record, FILTER_VALUE)
         if not is_known:
             return True
-        return value.decode() in self._filters if value is not None and is_text(value) else self._matches_unfiltered
+        return value.decode() in self._filters if value is not None and is_utf8(value) else self._matches_unfiltered
 
 
 def parse_subscription(arguments: Table, stream: str, now_ms: int) -> Subscription:
@@ -73,7 +73,7 @@ def parse_subscription(arguments: Table, stream: str, now_ms: int) -> Subscripti
     since_ms: int | None = None
     if isinstance(start, Timestamp):
         start, since_ms = NEXT, min(int(start) * 1000, TIMESTAMP_MAX_MS)
-    elif age_ms := interval_ms(start):
+    elif age_ms := parse_interval_ms(start):
         start = NEXT
         since_ms = max(0, now_ms - age_ms)
     elif type(start) is not int and start not in (FIRST, LAST, NEXT):

@@ -20,7 +20,7 @@ from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import NotFound, OffsetOutOfRange, RaftmqError
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import iterate_with_pauses, must_pause, pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted, iterate_with_pauses, pause
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queues.consumer_selection import ConsumerRotation, QueueConsumer
@@ -71,17 +71,17 @@ class Stream(Queue):
         self.source = source
         self.context = context
         self.consumers = self._readers = _Readers()
-        self._chunks: dict[int, _Chunk] = {}
+        self._chunks_by_offset: dict[int, _FetchedChunk] = {}
         """The records that readers are waiting for or delivering, by the offset from which they are fetched."""
         self._broker = context.with_node_permissions(privileged_calls.AMQP_STREAM)
-        self._group = context.cluster.image.topics[key].partitions[0].group
+        self._raft_group = context.cluster.image.topics[key].partitions[0].group
 
     # -- consumers ---------------------------------------------------------------------------------------------------
 
-    async def start_of(self, subscription: Subscription) -> int:
+    async def resolve_start_offset(self, subscription: Subscription) -> int:
         """Return the offset from which a new consumer reads. It may be outside the log."""
         await self.flush()
-        offsets = await self._offsets(subscription.since_ms)
+        offsets = await self._list_offsets(subscription.since_ms)
         if subscription.since_ms is not None:
             start = offsets.offset_appended_at
         elif subscription.start == LAST:
@@ -129,23 +129,23 @@ class Stream(Queue):
 
     # -- broker calls ------------------------------------------------------------------------------------------------
 
-    async def _call(self, method: Method[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
+    async def _call_leader(self, method: Method[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
         """Call the partition's leader, and retry without a time limit after retriable errors."""
         pause_s = PAUSE_S
         while True:
             try:
-                return await self._broker.call(method, request, CALL_MS + wait_ms, group=self._group)
+                return await self._broker.call(method, request, CALL_MS + wait_ms, group=self._raft_group)
             except RaftmqError as error:
                 if not error.retriable:
                     raise
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
-    async def _offsets(self, since_ms: int | None = None) -> broker_pb2.PartitionOffsets:
+    async def _list_offsets(self, since_ms: int | None = None) -> broker_pb2.PartitionOffsets:
         request = broker_pb2.ListOffsetsRequest(topic=self.key, topic_id=self.source.identity, partitions=[0])
         if since_ms is not None:
             request.appended_at.FromMilliseconds(since_ms)
-        return (await self._call(rpc_methods.LIST_OFFSETS, request)).partitions[0]
+        return (await self._call_leader(rpc_methods.LIST_OFFSETS, request)).partitions[0]
 
     async def fetch(self, offset: int, wait_ms: int) -> broker_pb2.FetchResponse:
         """Fetch committed records. For an offset outside the log, the response is empty and continues at the nearer
@@ -155,17 +155,17 @@ class Stream(Queue):
         request.plain_records, request.max_bytes = True, min(FETCH_BYTES, AHEAD_BYTES // (1 + len(self.consumers)))
         request.max_wait.FromMilliseconds(wait_ms)
         try:
-            return await self._call(rpc_methods.FETCH, request, wait_ms)
+            return await self._call_leader(rpc_methods.FETCH, request, wait_ms)
         except OffsetOutOfRange:
-            offsets = await self._offsets()
+            offsets = await self._list_offsets()
             nearest = min(max(offset, offsets.log_start_offset), offsets.high_watermark)
             return broker_pb2.FetchResponse(next_offset=nearest)
 
     @contextmanager
-    def chunk_at(self, offset: int, subscription: Subscription) -> Iterator[_Chunk]:
+    def share_chunk_at(self, offset: int, subscription: Subscription) -> Iterator[_FetchedChunk]:
         """Share the fetch from `offset` with other readers. It is cancelled or forgotten when the last one leaves."""
-        if (chunk := self._chunks.get(offset)) is None or not chunk.can_serve(subscription):
-            chunk = self._chunks[offset] = _Chunk(self, offset)
+        if (chunk := self._chunks_by_offset.get(offset)) is None or not chunk.can_serve(subscription):
+            chunk = self._chunks_by_offset[offset] = _FetchedChunk(self, offset)
         chunk.filter.add(subscription)
         chunk.readers += 1
         try:
@@ -174,8 +174,8 @@ class Stream(Queue):
             chunk.readers -= 1
             if not chunk.readers:
                 chunk.close()
-                if self._chunks.get(offset) is chunk:
-                    del self._chunks[offset]
+                if self._chunks_by_offset.get(offset) is chunk:
+                    del self._chunks_by_offset[offset]
 
     # -- operations of channels --------------------------------------------------------------------------------------
 
@@ -185,7 +185,7 @@ class Stream(Queue):
     async def count(self, *, is_use: bool = False) -> int:
         """Return the number of retained offsets, which includes those of transaction markers and removed records."""
         await self.flush()
-        offsets = await self._offsets()
+        offsets = await self._list_offsets()
         return max(0, offsets.last_stable_offset - max(offsets.log_start_offset, self.declared.first_offset))
 
     async def get(self) -> tuple[Message | None, int]:
@@ -195,7 +195,7 @@ class Stream(Queue):
         raise AmqpError(Code.NOT_IMPLEMENTED, f"queue.purge is not supported by stream '{self.declared.name}'")
 
 
-class _Chunk:
+class _FetchedChunk:
     """The messages of one fetch. `is_ready` is set when it has ended, with them or with an `error`."""
 
     def __init__(self, stream: Stream, offset: int) -> None:
@@ -204,7 +204,7 @@ class _Chunk:
         self.messages: list[tuple[int, Message]] = []
         """The messages that pass `filter`, with their offsets."""
         self.filter = CombinedFilter()
-        self._has_skipped = False
+        self._has_filtered_out_records = False
         self.append_times_ms: dict[int, int] = {}
         self.next_offset = self.end_offset = offset
         self.error: RaftmqError | None = None
@@ -217,8 +217,8 @@ class _Chunk:
             self._memory.resize(response.ByteSize())
             seals = stream.context.cluster.image.users.seals
             async for stored in iterate_with_pauses(response.records):
-                if not self.filter.may_want(stored.record):
-                    self._has_skipped = True
+                if not self.filter.may_match(stored.record):
+                    self._has_filtered_out_records = True
                     continue
                 envelope = envelope_of(stored.record, stream.declared.name, seals, stored.append_time_ms)
                 message = Message(envelope.with_changes(headers={OFFSET: stored.offset}), stored.record.value)
@@ -231,7 +231,7 @@ class _Chunk:
             self.is_ready.set()
 
     def can_serve(self, subscription: Subscription) -> bool:
-        return self.error is None and (not self._has_skipped or self.filter.covers(subscription))
+        return self.error is None and (not self._has_filtered_out_records or self.filter.covers(subscription))
 
     def close(self) -> None:
         self._task.cancel()
@@ -246,9 +246,9 @@ class _Reader:
         self._stream = stream
         self._consumer = consumer
         self._subscription = subscription
-        self._offset = offset
+        self._next_fetch_offset = offset
         """The offset of the next fetch."""
-        self._start = offset
+        self._start_offset = offset
         """Earlier records are skipped. There are some if the consumer starts beyond the end of the log."""
         self._position = StreamPosition(stream.key, offset, stream.context.view.local_partitions.wall_ms())
         self.task = stream.context.spawn(self._run())
@@ -260,11 +260,11 @@ class _Reader:
         try:
             while True:
                 await self._wait_for_credit()
-                with stream.chunk_at(self._offset, self._subscription) as chunk:
+                with stream.share_chunk_at(self._next_fetch_offset, self._subscription) as chunk:
                     await chunk.is_ready.wait()
                     if chunk.error is not None:
                         raise chunk.error.copy()
-                    self._offset = await self._deliver(chunk)
+                    self._next_fetch_offset = await self._deliver(chunk)
                 del chunk  # the next one may be a long time in coming
         except RaftmqError as error:
             if not isinstance(error, NotFound):
@@ -280,11 +280,11 @@ class _Reader:
             self.resumed.clear()
             await self.resumed.wait()
 
-    async def _deliver(self, chunk: _Chunk) -> int:
+    async def _deliver(self, chunk: _FetchedChunk) -> int:
         """Deliver a chunk's messages as credit allows, and return the offset of the first that is still to be read."""
-        wants = self._subscription.wants
+        wants = self._subscription.matches_filter
         waiting = deque(
-            message for message in chunk.messages if message[0] >= self._start and wants(message[1].envelope)
+            message for message in chunk.messages if message[0] >= self._start_offset and wants(message[1].envelope)
         )
         position = self._position
         position.end_offset = chunk.end_offset
@@ -300,9 +300,9 @@ class _Reader:
                 return waiting[0][0]
             shared = (waiting.popleft()[1] for _ in range(count))
             self._consumer.deliver([Message(message.envelope, message.body) for message in shared])
-            if must_pause():
+            if is_budget_exhausted():
                 await pause()
-        position.offset = max(chunk.next_offset, self._start)
+        position.offset = max(chunk.next_offset, self._start_offset)
         if position.offset >= chunk.end_offset:
             position.since_ms = self._stream.context.view.local_partitions.wall_ms()
         return chunk.next_offset

@@ -21,17 +21,17 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.exchange_routing import Headers
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
-from raftmq.protocols.amqp.declarations import exchange_of
+from raftmq.protocols.amqp.declarations import exchange_declaration_of
 from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.queues.queue_interface import Receipt
-from raftmq.protocols.amqp.queues.x_death import from_client
+from raftmq.protocols.amqp.queues.x_death import mark_history_untrusted
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import split_destination
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire.errors import AmqpError
-from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX, Envelope, route_of
+from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX, Envelope, encode_exchange_and_key
 from raftmq.v1 import types_pb2
 
 
@@ -68,10 +68,10 @@ class TransientQueueBridge:
     ) -> None:
         context = self._context
         targets = {name: target for name in queues if (target := self._queues.target(name)) is not None}
-        if context.is_memory_full and any(isinstance(target, MemoryQueue) for target in targets.values()):
+        if context.is_transient_memory_full and any(isinstance(target, MemoryQueue) for target in targets.values()):
             raise MemoryPressure("the transient queues of this node have reached their memory limit")
         now_ms = context.view.local_partitions.wall_ms()
-        messages = self._messages(exchange, routing_key, records, now_ms)
+        messages = self._to_amqp_messages(exchange, routing_key, records, now_ms)
         size = sum(envelope.size + len(record.value) for envelope, record in messages)
         memory = Reservation(context.calls.budget, Purpose.PUBLISHES)
         if not memory.try_resize(size):
@@ -99,20 +99,21 @@ class TransientQueueBridge:
         if receipt.error is not None:
             raise Unavailable("the node that hosts a transient AMQP queue did not respond", outcome=Outcome.UNKNOWN)
 
-    def _messages(
+    def _to_amqp_messages(
         self, exchange: str, routing_key: str, records: Sequence[types_pb2.Record], now_ms: int
     ) -> list[tuple[Envelope, types_pb2.Record]]:
         """Convert records to AMQP messages published to `exchange`, as (envelope, record) pairs. Expired records are
         skipped.
         """
         exchange_record = self._context.cluster.image.exchanges.get(exchange)
-        route = route_of(
-            local_name(exchange) if exchange_record is None else exchange_of(exchange_record).name, routing_key
+        route = encode_exchange_and_key(
+            local_name(exchange) if exchange_record is None else exchange_declaration_of(exchange_record).name,
+            routing_key,
         )
         messages = []
         try:
             for record in records:
-                envelope = from_client(envelope_of(record, routing_key))
+                envelope = mark_history_untrusted(envelope_of(record, routing_key))
                 if not record.expires_at_ms:
                     messages.append((envelope.with_changes(route), record))
                 elif (ttl_ms := record.expires_at_ms - max(now_ms, record.deliver_at_ms)) > 0:

@@ -17,10 +17,10 @@ from raftmq.common.ids import NodeId
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.exchanges.matching import Headers, Matcher
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
-from raftmq.protocols.amqp.declarations import Declaration, from_label
+from raftmq.protocols.amqp.declarations import Declaration, parse_stored_declaration
 
 
-class FactKind(IntEnum):
+class DirectoryEntryKind(IntEnum):
     """What an entry of the transient queue directory describes. The numbers are part of the peer protocol."""
 
     QUEUE = 1
@@ -35,7 +35,7 @@ _EXCLUSIVE = "exclusive"
 
 
 @frozen
-class Home:
+class QueueHome:
     """The node that holds a transient queue, and the queue's declaration."""
 
     node: NodeId
@@ -46,31 +46,33 @@ class Home:
 
 
 @dataclass(slots=True)
-class _Copy:
+class _PeerDirectoryCopy:
     incarnation: int
     version: int = 0
     facts: dict[Key, str] = field(default_factory=dict)
 
 
-def _home_text(home: Home) -> str:
+def _serialize_home(home: QueueHome) -> str:
     """Serialize a queue's fact. An incarnation, which earlier releases cannot read, is 0 while any of them may run."""
     incarnation = f"/{home.vhost_incarnation}" if home.vhost_incarnation else ""
     return f"{home.born}{incarnation} {home.declared.label}"
 
 
-def _parse_home(text: str, node: NodeId, queue: str) -> Home:
+def _parse_home(text: str, node: NodeId, queue: str) -> QueueHome:
     numbers, _, label = text.partition(" ")
     born, _, incarnation = numbers.partition("/")
-    return Home(node, int(born), from_label(label) or Declaration(local_name(queue)), int(incarnation or 0))
+    return QueueHome(
+        node, int(born), parse_stored_declaration(label) or Declaration(local_name(queue)), int(incarnation or 0)
+    )
 
 
-def binding_text(exchange: str, binding: Binding) -> str:
+def serialize_binding(exchange: str, binding: Binding) -> str:
     """Serialize a transient queue's binding, without its destination queue, for gossip to the other nodes."""
     headers = [[name, value.hex()] for name, value in binding.headers]
     return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
 
 
-def exchange_in(text: str) -> str:
+def exchange_of_binding(text: str) -> str:
     return str(json.loads(text)[0])
 
 
@@ -81,7 +83,7 @@ def split_destination(topic: str) -> tuple[NodeId, str] | None:
     return (NodeId(int(node)), queue) if colon else None
 
 
-class Directory:
+class TransientQueueDirectory:
     """One node's copy of the cluster-wide directory of transient queues, keyed by their escaped raftmq names.
 
     `on_own` is called with each fact of this node that changes, and `on_others` with each queue about which another
@@ -102,24 +104,24 @@ class Directory:
         """The version of `own`."""
         self.routes_version = 0
         """This changes whenever a message could be routed differently than before."""
-        self._on_own = on_own
-        self._on_others = on_others
+        self._on_local_change = on_own
+        self._on_remote_change = on_others
         self._vhost_incarnation = vhost_incarnation
-        self._copies: dict[NodeId, _Copy] = {}
-        self._homes: dict[str, dict[NodeId, Home]] = {}
-        self._consumers: dict[str, dict[NodeId, str]] = {}
+        self._copies_by_peer: dict[NodeId, _PeerDirectoryCopy] = {}
+        self._homes_by_queue: dict[str, dict[NodeId, QueueHome]] = {}
+        self._consumer_counts_by_queue: dict[str, dict[NodeId, str]] = {}
         self._bindings: dict[str, Bindings] = {}
         self._matchers: dict[str, Matcher] = {}
 
     # -- queries -----------------------------------------------------------------------------------------------------
 
-    def home(self, queue: str) -> Home | None:
+    def home(self, queue: str) -> QueueHome | None:
         """Return the node and declaration of a transient queue on another node, or None if there is none.
 
         If several nodes have a queue of this name, the newest queue wins. A queue in another incarnation of its
         virtual host does not count: its node, or this one, has not yet learned that the virtual host was replaced.
         """
-        if (homes := self._homes.get(queue)) is None:
+        if (homes := self._homes_by_queue.get(queue)) is None:
             return None
         current = self._vhost_incarnation(queue)
         candidates = (home for home in homes.values() if home.node != self.me and home.vhost_incarnation == current)
@@ -127,15 +129,17 @@ class Directory:
 
     def is_announced(self, queue: str) -> bool:
         """Return whether any node has announced a queue of this name, in whichever incarnation of its virtual host."""
-        return queue in self._homes
+        return queue in self._homes_by_queue
 
     def consumers(self, queue: str) -> int:
         """Return the number of consumers that `queue` has on other nodes."""
-        counts = self._consumers.get(queue, {}).items()
+        counts = self._consumer_counts_by_queue.get(queue, {}).items()
         return sum(1 if value == _EXCLUSIVE else int(value) for node, value in counts if node != self.me)
 
     def has_exclusive_consumer(self, queue: str) -> bool:
-        return _EXCLUSIVE in (value for node, value in self._consumers.get(queue, {}).items() if node != self.me)
+        return _EXCLUSIVE in (
+            value for node, value in self._consumer_counts_by_queue.get(queue, {}).items() if node != self.me
+        )
 
     def has_bindings(self, exchange: str) -> bool:
         return exchange in self._bindings
@@ -160,36 +164,36 @@ class Directory:
         return iter(self._bindings)
 
     def knows_node(self, node: NodeId) -> bool:
-        return node in self._copies
+        return node in self._copies_by_peer
 
     def has_queue_state_from(self, node: NodeId) -> bool:
-        return node in self._copies and bool(self._copies[node].facts)
+        return node in self._copies_by_peer and bool(self._copies_by_peer[node].facts)
 
     # -- this node's facts -------------------------------------------------------------------------------------------
 
-    def set_queue(self, queue: str, home: Home | None) -> None:
-        self._set((FactKind.QUEUE, queue, ""), "" if home is None else _home_text(home))
+    def set_queue(self, queue: str, home: QueueHome | None) -> None:
+        self._set_own_entry((DirectoryEntryKind.QUEUE, queue, ""), "" if home is None else _serialize_home(home))
 
     def set_binding(self, queue: str, text: str, *, is_bound: bool) -> None:
-        self._set((FactKind.BINDING, queue, text), "1" if is_bound else "")
+        self._set_own_entry((DirectoryEntryKind.BINDING, queue, text), "1" if is_bound else "")
 
-    def set_consumers(self, queue: str, count: int, *, is_exclusive: bool) -> None:
+    def set_consumer_count(self, queue: str, count: int, *, is_exclusive: bool) -> None:
         if not count:
             consumers = ""
         elif is_exclusive:
             consumers = _EXCLUSIVE
         else:
             consumers = str(count)
-        self._set((FactKind.CONSUMERS, queue, ""), consumers)
+        self._set_own_entry((DirectoryEntryKind.CONSUMERS, queue, ""), consumers)
 
-    def _set(self, key: Key, value: str) -> None:
-        if self._apply(self.me, self.own, key, value):
+    def _set_own_entry(self, key: Key, value: str) -> None:
+        if self._apply_entry(self.me, self.own, key, value):
             self.version += 1
-            self._on_own(key)
+            self._on_local_change(key)
 
     # -- other nodes' facts ------------------------------------------------------------------------------------------
 
-    def merge(
+    def merge_peer_update(
         self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
     ) -> bool:
         """Update the local copy of another node's transient queues, bindings and consumer counts. `facts` holds all its
@@ -199,27 +203,29 @@ class Directory:
         fact carries its whole value, so an update that begins before the known version is harmless, and one that ends
         before it is ignored.
         """
-        copy = self._copies.get(node)
+        copy = self._copies_by_peer.get(node)
         if since is not None and (copy is None or copy.incarnation != incarnation or copy.version < since):
             return False
         if copy is not None and copy.incarnation == incarnation and copy.version > version:
             return True
-        copy = self._copies.setdefault(node, _Copy(incarnation))
+        copy = self._copies_by_peer.setdefault(node, _PeerDirectoryCopy(incarnation))
         copy.incarnation = incarnation
         copy.version = version
-        self._change(node, copy, dict(facts) if since is not None else dict.fromkeys(copy.facts, "") | dict(facts))
+        self._apply_peer_changes(
+            node, copy, dict(facts) if since is not None else dict.fromkeys(copy.facts, "") | dict(facts)
+        )
         return True
 
     def forget(self, node: NodeId) -> None:
-        if (copy := self._copies.pop(node, None)) is not None:
-            self._change(node, copy, dict.fromkeys(copy.facts, ""))
+        if (copy := self._copies_by_peer.pop(node, None)) is not None:
+            self._apply_peer_changes(node, copy, dict.fromkeys(copy.facts, ""))
 
-    def _change(self, node: NodeId, copy: _Copy, changes: dict[Key, str]) -> None:
-        changed = {key[1]: None for key, value in changes.items() if self._apply(node, copy.facts, key, value)}
+    def _apply_peer_changes(self, node: NodeId, copy: _PeerDirectoryCopy, changes: dict[Key, str]) -> None:
+        changed = {key[1]: None for key, value in changes.items() if self._apply_entry(node, copy.facts, key, value)}
         for queue in changed:
-            self._on_others(queue)
+            self._on_remote_change(queue)
 
-    def _apply(self, node: NodeId, facts: dict[Key, str], key: Key, value: str) -> bool:
+    def _apply_entry(self, node: NodeId, facts: dict[Key, str], key: Key, value: str) -> bool:
         if facts.get(key, "") == value:
             return False
         if value:
@@ -227,17 +233,19 @@ class Directory:
         else:
             del facts[key]
         kind, queue, detail = key
-        if kind == FactKind.CONSUMERS:
-            _put(self._consumers, queue, node, value or None)
+        if kind == DirectoryEntryKind.CONSUMERS:
+            _set_or_remove_in_index(self._consumer_counts_by_queue, queue, node, value or None)
             return True
         self.routes_version += 1
-        if kind == FactKind.QUEUE:
-            _put(self._homes, queue, node, _parse_home(value, node, queue) if value else None)
-        elif kind == FactKind.BINDING:
-            self._bind(node, queue, detail, is_bound=bool(value))
+        if kind == DirectoryEntryKind.QUEUE:
+            _set_or_remove_in_index(
+                self._homes_by_queue, queue, node, _parse_home(value, node, queue) if value else None
+            )
+        elif kind == DirectoryEntryKind.BINDING:
+            self._update_binding_index(node, queue, detail, is_bound=bool(value))
         return True
 
-    def _bind(self, node: NodeId, queue: str, text: str, *, is_bound: bool) -> None:
+    def _update_binding_index(self, node: NodeId, queue: str, text: str, *, is_bound: bool) -> None:
         exchange, key, listed, any_of, label = json.loads(text)
         headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
         binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
@@ -250,7 +258,7 @@ class Directory:
             self._matchers.pop(exchange, None)
 
 
-def _put(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
+def _set_or_remove_in_index(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
     if value is not None:
         index.setdefault(queue, {})[node] = value
     elif index[queue].pop(node) is not None and not index[queue]:

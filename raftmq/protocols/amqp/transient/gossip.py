@@ -26,7 +26,7 @@ from raftmq.errors import RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.node.scheduling.scheduler import WorkClass
 from raftmq.protocols.amqp.shared_state import AmqpContext, OperationCounter
-from raftmq.protocols.amqp.transient.cluster_registry import Directory, Key
+from raftmq.protocols.amqp.transient.cluster_registry import Key, TransientQueueDirectory
 
 TELL = "raftmq.amqp/Tell"
 TELL_MS = 3_000
@@ -37,7 +37,7 @@ SILENCE_S = 10.0
 
 
 @dataclass(slots=True)
-class _Link:
+class _PeerSyncState:
     changed: dict[Key, None] = field(default_factory=dict)
     """The facts that have changed since `version`."""
     version: int | None = None
@@ -64,7 +64,7 @@ class DirectoryGossip:
     def __init__(
         self,
         context: AmqpContext,
-        directory: Directory,
+        directory: TransientQueueDirectory,
         *,
         on_full_update: Callable[[], None],
         on_metadata: Callable[[], None],
@@ -72,7 +72,7 @@ class DirectoryGossip:
         self._context = context
         self._directory = directory
         self._incarnation = secrets.randbits(63)
-        self._links: dict[NodeId, _Link] = {}
+        self._links: dict[NodeId, _PeerSyncState] = {}
         self._metadata_version = 0
         self._on_full_update = on_full_update
         self._on_metadata = on_metadata
@@ -86,10 +86,10 @@ class DirectoryGossip:
             link.task.cancel()
             self._directory.forget(node)
         for node in others - self._links.keys():
-            link = self._links[node] = _Link()
+            link = self._links[node] = _PeerSyncState()
             link.wake()
             link.task = self._context.spawn(
-                self._run(node, link), self._context.calls.scheduler.background, WorkClass.RELEASING
+                self._sync_peer_forever(node, link), self._context.calls.scheduler.background, WorkClass.RELEASING
             )
 
     def announce(self, key: Key) -> None:
@@ -109,10 +109,10 @@ class DirectoryGossip:
         for link in links.values() if metadata_version else ():
             link.wake()
         for node, link in links.items():
-            if not link.is_failing and not self._is_lost(node):
+            if not link.is_failing and not self._is_unreachable(node):
                 await link.progress.wait_until_caught_up()
 
-    def _is_lost(self, node: NodeId) -> bool:
+    def _is_unreachable(self, node: NodeId) -> bool:
         """Return whether `node` is known to be unreachable. An idle link would notice only after its next timeout."""
         return self._context.view.replicas.has_lost(node, TELL_MS)
 
@@ -123,12 +123,12 @@ class DirectoryGossip:
             link.wake()
             await link.progress.wait_until_caught_up()
 
-    async def _run(self, node: NodeId, link: _Link) -> None:
+    async def _sync_peer_forever(self, node: NodeId, link: _PeerSyncState) -> None:
         while True:
             link.wanted.clear()
             begun = link.progress.begun
             try:
-                while not await self._send(node, link):
+                while not await self._send_changes(node, link):
                     link.version = None
                 link.is_failing = False
             except RaftmqError as error:
@@ -143,12 +143,12 @@ class DirectoryGossip:
                 async with asyncio.timeout(HEARTBEAT_S if self._directory.own or link.is_failing else None):
                     await link.wanted.wait()
 
-    async def _send(self, node: NodeId, link: _Link) -> bool:
+    async def _send_changes(self, node: NodeId, link: _PeerSyncState) -> bool:
         """Send a peer the changes to this node's transient queue directory. Return False if it needs a full copy
         instead.
         """
         request = amqp_pb2.TellQueuesRequest(
-            facts=self._facts(link.version, link.changed),
+            facts=self._build_update(link.version, link.changed),
             wants_all=not self._directory.knows_node(node),
             metadata_version=self._metadata_version,
         )
@@ -160,7 +160,7 @@ class DirectoryGossip:
             self._merge(response.facts)
         return not response.wants_all
 
-    def _facts(self, since: int | None, changed: Iterable[Key]) -> amqp_pb2.QueueFacts:
+    def _build_update(self, since: int | None, changed: Iterable[Key]) -> amqp_pb2.QueueFacts:
         directory = self._directory
         facts = amqp_pb2.QueueFacts(
             node=directory.me, incarnation=self._incarnation, since=since, version=directory.version
@@ -183,14 +183,14 @@ class DirectoryGossip:
                 while cluster.image.version < request.metadata_version:
                     await cluster.change()
         self._on_metadata()
-        facts = self._facts(None, ()) if request.wants_all else None
+        facts = self._build_update(None, ()) if request.wants_all else None
         return amqp_pb2.TellQueuesResponse(wants_all=not is_merged, facts=facts).SerializeToString()
 
     def _merge(self, received: amqp_pb2.QueueFacts) -> bool:
         node = NodeId(received.node)
         since = received.since if received.HasField("since") else None
         facts = (((fact.kind, fact.queue, fact.detail), fact.value) for fact in received.facts)
-        if not self._directory.merge(node, received.incarnation, since, received.version, facts):
+        if not self._directory.merge_peer_update(node, received.incarnation, since, received.version, facts):
             return False
         if since is None:
             self._on_full_update()

@@ -17,9 +17,9 @@ from typing import NamedTuple, Protocol
 
 from raftmq.core.metadata import incarnations
 from raftmq.errors import QueueFull
-from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, Backlog, Promise, Suspect
+from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, BacklogSample, QueueExpectations, SuspectMessage
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import must_pause
+from raftmq.node.scheduling.scheduler import is_budget_exhausted
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
@@ -43,7 +43,7 @@ AT_ONCE = 200
 """The number of messages that a queue delivers or expires in one step."""
 
 
-class _Place(NamedTuple):
+class _QueuePosition(NamedTuple):
     rank: int
     """The negated priority."""
     number: int
@@ -66,7 +66,9 @@ class MemoryQueue(Queue):
         self.born = time.time_ns()
         self.vhost_incarnation = incarnations.virtual_host_incarnation(context.cluster.image, key) or 0
         self.bindings: dict[str, int | None] = {}
-        """The queue's bindings, serialized by ``cluster_registry.binding_text``, with their exchanges' incarnations."""
+        """The queue's bindings, serialized by ``cluster_registry.serialize_binding``, with their exchanges'
+        incarnations.
+        """
         self.remote_consumers = 0
         """The number of consumers that represent another node."""
         self.had_consumers = False
@@ -75,18 +77,18 @@ class MemoryQueue(Queue):
         self._context = context
         self._registry = registry
         self._route_dead_letter = route_dead_letter
-        self._ready: list[tuple[_Place, Message]] = []
+        self._ready: list[tuple[_QueuePosition, Message]] = []
         """A heap, in which all positions are distinct."""
         self._ready_bytes = 0
-        self._numbers = 0
-        self._is_resuming = False
+        self._last_message_number = 0
+        self._is_delivery_scheduled = False
         self._in_flight: dict[int, Message] = {}
         """The unsettled messages by their number, in the order of delivery."""
-        self._delivered = self._acknowledged = self._returned = self._lost = 0
-        self._dead_lettered_s = -inf
-        self._expiry: asyncio.TimerHandle | None = None
-        self._idle: asyncio.TimerHandle | None = None
-        self._delayed: dict[Message, asyncio.TimerHandle] = {}
+        self._delivered_count = self._acknowledged = self._returned = self._lost = 0
+        self._last_dead_letter_s = -inf
+        self._message_expiry_timer: asyncio.TimerHandle | None = None
+        self._idle_expiry_timer: asyncio.TimerHandle | None = None
+        self._delayed_message_timers: dict[Message, asyncio.TimerHandle] = {}
         self.apply_policy(declared)
 
     def apply_policy(self, declared: Declaration) -> None:
@@ -112,23 +114,23 @@ class MemoryQueue(Queue):
         taken to have the mean size.
         """
         length = len(self._ready)
-        if not (self._is_resuming and length):
+        if not (self._is_delivery_scheduled and length):
             return length, self._ready_bytes
         left = length - self.consumers.credit(length)
         return left, self._ready_bytes * left // length
 
     def is_idle(self, now_s: float) -> bool:
         """Return whether the queue is empty, and has not lost a message recently."""
-        return not self._ready and not self._in_flight and now_s - self._dead_lettered_s > WINDOW_MS / 1000
+        return not self._ready and not self._in_flight and now_s - self._last_dead_letter_s > WINDOW_MS / 1000
 
-    def sample(self) -> tuple[Backlog, int]:
+    def sample(self) -> tuple[BacklogSample, int]:
         """Return the sample by which the queue's progress is judged, and the age of its oldest message in ms."""
         given = self.declared.arguments
         ready = [message for _, message in self._ready[:INSPECTED]]
         will_expire = not ready or ready[0].place.expires_s < inf
-        wait_ms = given.get("x-alert-after", Promise().wait_ms)
-        promise = Promise(wait_ms, forwards_expired="x-dead-letter-exchange" in given and will_expire)
-        idle = Backlog(promise, self._delivered, self._acknowledged, self._returned, self._lost)
+        wait_ms = given.get("x-alert-after", QueueExpectations().wait_ms)
+        promise = QueueExpectations(wait_ms, forwards_expired="x-dead-letter-exchange" in given and will_expire)
+        idle = BacklogSample(promise, self._delivered_count, self._acknowledged, self._returned, self._lost)
         in_flight = list(islice(self._in_flight.values(), INSPECTED))
         if not ready and not in_flight:
             return idle, 0
@@ -139,41 +141,45 @@ class MemoryQueue(Queue):
             ready=len(self._ready),
             in_flight=len(self._in_flight),
             oldest=oldest.number,
-            held=_suspect(in_flight[0]) if in_flight else None,
-            failing=_suspect(worst) if worst.deliveries else None,
+            held=_to_backlog_suspect(in_flight[0]) if in_flight else None,
+            failing=_to_backlog_suspect(worst) if worst.deliveries else None,
         )
         return backlog, round(1000 * (asyncio.get_running_loop().time() - oldest.arrived_s))
 
     def touch(self) -> None:
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_expiry_timer is not None:
+            self._idle_expiry_timer.cancel()
         if (life_ms := self.declared.arguments.get("x-expires")) and not self.is_gone:
-            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._registry.on_queue_unused, self)
+            self._idle_expiry_timer = asyncio.get_running_loop().call_later(
+                life_ms / 1000, self._registry.on_queue_unused, self
+            )
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
         if self.is_gone:
             return
         if self._rejects:
-            self._expire()
+            self._drop_expired_messages()
             length, size = self.depth
             if length >= self._length_max or size + len(body) > self._bytes_max:
                 receipt.error = QueueFull(f"queue {self.declared.name!r} has reached its length limit")
                 return
         message = Message(envelope, body)
-        self._context.bytes_in_memory += _size(message)
+        self._context.bytes_in_memory += _message_memory_bytes(message)
         if delay_ms:
-            self._delayed[message] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._enqueue, message)
+            self._delayed_message_timers[message] = asyncio.get_running_loop().call_later(
+                delay_ms / 1000, self._enqueue, message
+            )
         else:
             self._enqueue(message)
 
     def _enqueue(self, message: Message) -> None:
-        self._delayed.pop(message, None)
-        self._numbers += 1
+        self._delayed_message_timers.pop(message, None)
+        self._last_message_number += 1
         own_ms = message.envelope.ttl_ms
         ttl_ms = self._ttl_ms if own_ms is None else min(own_ms, self._ttl_ms)
         rank = -min(message.envelope.priority, self._priority_max)
         now_s = asyncio.get_running_loop().time()
-        message.place = _Place(rank, self._numbers, now_s + ttl_ms / 1000, now_s)
+        message.place = _QueuePosition(rank, self._last_message_number, now_s + ttl_ms / 1000, now_s)
         is_next = not self._ready and (not ttl_ms or len(message.body) <= SMALL_BYTES)
         if is_next and (consumer := self.consumers.next()) is not None:
             consumer.deliver([self._mark_delivered(message)])  # also with a TTL of 0, which means "at once or never"
@@ -191,13 +197,13 @@ class MemoryQueue(Queue):
         return message
 
     def _mark_delivered(self, message: Message) -> Message:
-        self._delivered += 1
+        self._delivered_count += 1
         self._in_flight[message.place.number] = message
         return message
 
     def next(self) -> Message | None:
         """Remove and return the next ready message."""
-        self._expire()
+        self._drop_expired_messages()
         return self._mark_delivered(self._pop()) if self._ready else None
 
     def deliver_ready(self) -> None:
@@ -206,7 +212,9 @@ class MemoryQueue(Queue):
             if not self._ready:
                 break
             head = self._ready[0][1]
-            if (count >= AT_ONCE or len(head.body) > SMALL_BYTES) and self._defer_if_turn_over(count, len(head.body)):
+            if (count >= AT_ONCE or len(head.body) > SMALL_BYTES) and self._defer_delivery_if_needed(
+                count, len(head.body)
+            ):
                 return
             if head.place.expires_s <= asyncio.get_running_loop().time():
                 self._drop_next("expired")
@@ -216,36 +224,36 @@ class MemoryQueue(Queue):
                 break
         while not self._rejects and (len(self._ready) > self._length_max or self._ready_bytes > self._bytes_max):
             self._drop_next("maxlen")
-        self._expire_on_time()
+        self._schedule_expiry_timer()
 
-    def _defer_if_turn_over(self, done: int, size: int) -> bool:
+    def _defer_delivery_if_needed(self, done: int, size: int) -> bool:
         """Schedule another `deliver_ready` and return True if the turn is over, or if there is no memory for a copy of
         the next message, which has `size` bytes. A fanout would otherwise copy a large one for all its queues at once.
         """
-        if not self._is_resuming:
+        if not self._is_delivery_scheduled:
             flow = self._context.flow()
-            if done >= AT_ONCE or (self.consumers.credit(1) and must_pause()):
-                flow.defer(self._resume)
+            if done >= AT_ONCE or (self.consumers.credit(1) and is_budget_exhausted()):
+                flow.defer(self._resume_delivery)
             elif self.consumers.credit(1) and not Reservation(self._context.calls.budget, Purpose.RESPONSES).fits(size):
-                self._context.spawn(self._resume_with_memory(size), flow)
+                self._context.spawn(self._wait_for_memory_and_deliver(size), flow)
             else:
                 return False
-        self._is_resuming = True
+        self._is_delivery_scheduled = True
         return True
 
-    async def _resume_with_memory(self, size: int) -> None:
+    async def _wait_for_memory_and_deliver(self, size: int) -> None:
         with Reservation(self._context.calls.budget, Purpose.RESPONSES) as memory:
             await memory.acquire(size)
-            self._expire()
+            self._drop_expired_messages()
             if self._ready and (consumer := self.consumers.next()) is not None:
                 consumer.deliver([self._mark_delivered(self._pop())])
-        self._resume()
+        self._resume_delivery()
 
-    def _resume(self) -> None:
-        self._is_resuming = False
+    def _resume_delivery(self) -> None:
+        self._is_delivery_scheduled = False
         self.deliver_ready()
 
-    def _expire(self) -> None:
+    def _drop_expired_messages(self) -> None:
         while self._ready and self._ready[0][0].expires_s <= asyncio.get_running_loop().time():
             self._drop_next("expired")
 
@@ -253,19 +261,19 @@ class MemoryQueue(Queue):
         self._lost += 1
         self._dead_letter(self._pop(), reason)
 
-    def _expire_on_time(self) -> None:
+    def _schedule_expiry_timer(self) -> None:
         if not self._ready or (due_s := self._ready[0][0].expires_s) == inf:
             return
-        if self._expiry is not None:
-            if self._expiry.when() <= due_s:
+        if self._message_expiry_timer is not None:
+            if self._message_expiry_timer.when() <= due_s:
                 return
-            self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_at(
-            due_s + 0.001, self._context.calls.scheduler.background.call, self._is_due
+            self._message_expiry_timer.cancel()
+        self._message_expiry_timer = asyncio.get_running_loop().call_at(
+            due_s + 0.001, self._context.calls.scheduler.background.call, self._on_expiry_timer
         )
 
-    def _is_due(self) -> None:
-        self._expiry = None
+    def _on_expiry_timer(self) -> None:
+        self._message_expiry_timer = None
         self.deliver_ready()
 
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:
@@ -276,7 +284,7 @@ class MemoryQueue(Queue):
         for message in messages:
             self._in_flight.pop(message.place.number, None)
             if settlement is Settlement.ACK or self.is_gone:
-                self._context.bytes_in_memory -= _size(message)
+                self._context.bytes_in_memory -= _message_memory_bytes(message)
             elif settlement is Settlement.REJECT:
                 self._dead_letter(message, "rejected")
             else:
@@ -289,8 +297,8 @@ class MemoryQueue(Queue):
             self.deliver_ready()
 
     def _dead_letter(self, message: Message, reason: str) -> None:
-        self._dead_lettered_s = asyncio.get_running_loop().time()
-        self._context.bytes_in_memory -= _size(message)
+        self._last_dead_letter_s = asyncio.get_running_loop().time()
+        self._context.bytes_in_memory -= _message_memory_bytes(message)
         self._route_dead_letter(self.key, self.declared, message, reason)
 
     async def get(self) -> tuple[Message | None, int]:
@@ -302,7 +310,7 @@ class MemoryQueue(Queue):
     async def count(self, *, is_use: bool = False) -> int:
         if is_use:
             self.touch()
-        self._expire()
+        self._drop_expired_messages()
         return self.depth[0]
 
     async def purge(self) -> int:
@@ -312,23 +320,23 @@ class MemoryQueue(Queue):
         ready = self._ready
         self._ready = []
         self._ready_bytes = 0
-        self._context.bytes_in_memory -= sum(_size(message) for _, message in ready)
+        self._context.bytes_in_memory -= sum(_message_memory_bytes(message) for _, message in ready)
         return len(ready)
 
     def end(self) -> None:
         super().end()
         self.claimed.set()
         self._clear()
-        self._context.bytes_in_memory -= sum(map(_size, self._delayed))
-        for timer in (self._expiry, self._idle, *self._delayed.values()):
+        self._context.bytes_in_memory -= sum(map(_message_memory_bytes, self._delayed_message_timers))
+        for timer in (self._message_expiry_timer, self._idle_expiry_timer, *self._delayed_message_timers.values()):
             if timer is not None:
                 timer.cancel()
-        self._delayed.clear()
+        self._delayed_message_timers.clear()
 
 
-def _suspect(message: Message) -> Suspect:
-    return Suspect(message.place.number, 0, message.deliveries, blocks_key=False)
+def _to_backlog_suspect(message: Message) -> SuspectMessage:
+    return SuspectMessage(message.place.number, 0, message.deliveries, blocks_key=False)
 
 
-def _size(message: Message) -> int:
+def _message_memory_bytes(message: Message) -> int:
     return MESSAGE_BYTES + message.envelope.size + len(message.body)

@@ -16,7 +16,7 @@ from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import Home
+from raftmq.protocols.amqp.transient.cluster_registry import QueueHome
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
 PUT = "raftmq.amqp/Put"
@@ -39,7 +39,7 @@ class QueueOperation(IntEnum):
     UNBIND = 10
 
 
-class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
+class PeerPublisher(Outbox[amqp_pb2.QueuedMessage]):
     """Sends published messages to the transient queues of one peer. `probe` checks whether that peer is still up.
 
     A message that may have arrived is not sent again. Its publisher gets a nack.
@@ -50,9 +50,13 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
         self._node = node
         self._probe = probe
 
-    def put(self, queue: str, home: Home, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
-        if self._waiting and self._waiting[-1][2] is receipt:  # one message for several queues is sent once
-            self._waiting[-1][0].queues.append(queue)
+    def put(
+        self, queue: str, home: QueueHome, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int
+    ) -> None:
+        if (
+            self._buffered_messages and self._buffered_messages[-1][2] is receipt
+        ):  # one message for several queues is sent once
+            self._buffered_messages[-1][0].queues.append(queue)
             return
         message = amqp_pb2.QueuedMessage(
             envelope=envelope.whole,
@@ -70,7 +74,7 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
                 response = await self.call(PUT, request, CALL_MS)
                 break
             except Exhausted as error:
-                await self._pause(error, tries)
+                await self._back_off(error, tries)
             except RaftmqError as error:
                 return [Unavailable(f"the node that hosts the queue is not responding: {error.message}")] * len(items)
         refused = set(amqp_pb2.PutMessagesResponse.FromString(response).refused)
@@ -88,7 +92,7 @@ class RemoteNode(Outbox[amqp_pb2.QueuedMessage]):
 class RemoteQueue:
     """Publishes to and leases messages from a transient queue on another node, `home`."""
 
-    def __init__(self, key: str, home: Home, node: RemoteNode) -> None:
+    def __init__(self, key: str, home: QueueHome, node: PeerPublisher) -> None:
         self.declared = home.declared
         self.identity = self.home = home
         self._key = key
@@ -127,7 +131,7 @@ class RemoteQueue:
     async def flush(self) -> None:
         await self._node.flush()
 
-    async def has_dead_letters(self) -> bool:
+    async def has_unrouted_dead_letters(self) -> bool:
         return False  # they are routed immediately
 
     async def count(self, *, is_use: bool) -> int:

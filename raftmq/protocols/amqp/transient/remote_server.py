@@ -42,14 +42,14 @@ class _RemoteConsumer:
         self.held: dict[bytes, Message] = {}
         self.is_consumer = False
         self.priority = 0
-        self._weight = 1
+        self._round_robin_weight = 1
         self.silence: asyncio.TimerHandle | None = None
-        self._numbers = 0
+        self._last_token_number = 0
         self._attempt = ""
-        self._taken: list[Message] = []
+        self._messages_of_last_attempt: list[Message] = []
         """The messages delivered to the latest attempt."""
         self._credit = self._credit_bytes = 0
-        self._delivered = asyncio.Event()
+        self._receive_wakeup = asyncio.Event()
 
     @property
     def unsettled(self) -> int:
@@ -63,23 +63,23 @@ class _RemoteConsumer:
 
     def deliver(self, messages: Sequence[Message]) -> None:
         for message in messages:
-            self._numbers += 1
-            message.token = self.name + self._numbers.to_bytes(8, "big")
+            self._last_token_number += 1
+            message.token = self.name + self._last_token_number.to_bytes(8, "big")
             self.held[message.token] = message
             self._credit_bytes -= message.envelope.size + len(message.body)
-        self._taken += messages
+        self._messages_of_last_attempt += messages
         self._credit -= len(messages)
-        self._delivered.set()
-        self._resume()
+        self._receive_wakeup.set()
+        self._rejoin_rotation()
 
-    def _resume(self) -> None:
+    def _rejoin_rotation(self) -> None:
         """Put the peer node back into the queue's round-robin delivery order. In each turn, the peer gets one message
         for each of its consumers.
         """
-        self.queue.consumers.resume(self, is_next=self._numbers % self._weight > 0)
+        self.queue.consumers.resume(self, is_next=self._last_token_number % self._round_robin_weight > 0)
 
     def set_demand(self, demand: Demand) -> None:
-        self._weight = demand.weight
+        self._round_robin_weight = demand.weight
         if demand.priority != self.priority and self.is_consumer:
             self.queue.consumers.remove(self)
             self.priority = demand.priority
@@ -89,41 +89,41 @@ class _RemoteConsumer:
     def on_queue_deleted(self) -> None:
         self.is_consumer = False
         self._credit = 0
-        self._delivered.set()
+        self._receive_wakeup.set()
 
     async def receive(self, attempt: str, count: int, wait_ms: int) -> list[Message]:
         if attempt != self._attempt:
             self._attempt = attempt
-            self._taken = []
-        taken = self._taken
+            self._messages_of_last_attempt = []
+        taken = self._messages_of_last_attempt
         if taken:  # the response was lost
             return [message for message in taken if message.token in self.held]
         if not wait_ms:
             self._credit = count
             self._credit_bytes = BATCH_BYTES
             if self.is_consumer:  # in its turn
-                self._resume()
+                self._rejoin_rotation()
                 self.queue.deliver_ready()
             elif (message := (await self.queue.get())[0]) is not None:
                 self.deliver([message])
             self._credit = 0
             return taken
-        self._delivered.set()
-        delivered = self._delivered = asyncio.Event()
+        self._receive_wakeup.set()
+        delivered = self._receive_wakeup = asyncio.Event()
         self._credit = count
         self._credit_bytes = BATCH_BYTES
         if not self.is_consumer:
             self.is_consumer = True
             self.queue.remote_consumers += 1
             self.queue.add(self)
-        self._resume()
+        self._rejoin_rotation()
         self.queue.deliver_ready()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_ms / 1000):
                     await delivered.wait()
         finally:
-            if self._delivered is delivered:
+            if self._receive_wakeup is delivered:
                 self._credit = 0
         return taken
 
@@ -144,11 +144,11 @@ class RemoteQueueServer:
     def __init__(self, context: AmqpContext, queues: Queues) -> None:
         self._context = context
         self._queues = queues
-        self._by_worker: dict[str, _RemoteConsumer] = {}
-        self._by_name: dict[bytes, _RemoteConsumer] = {}
+        self._consumers_by_worker: dict[str, _RemoteConsumer] = {}
+        self._consumers_by_token_prefix: dict[bytes, _RemoteConsumer] = {}
 
     def put(self, data: bytes) -> bytes:
-        if self._context.is_memory_full:
+        if self._context.is_transient_memory_full:
             raise MemoryPressure(f"node {self._context.cluster.node_id} has no memory left for transient queues")
         response = amqp_pb2.PutMessagesResponse()
         envelope = NO_ENVELOPE
@@ -174,10 +174,10 @@ class RemoteQueueServer:
             case QueueOperation.SETTLE:
                 response.count = self._settle(Settlement(call.verdict), list(call.tokens))
             case QueueOperation.EXTEND:
-                for name in {token[:_NAME_BYTES] for token in call.tokens} & self._by_name.keys():
-                    self._renew_lease(self._by_name[name])
+                for name in {token[:_NAME_BYTES] for token in call.tokens} & self._consumers_by_token_prefix.keys():
+                    self._renew_lease(self._consumers_by_token_prefix[name])
             case QueueOperation.LEAVE:
-                if (consumer := self._by_worker.get(call.worker)) is not None:
+                if (consumer := self._consumers_by_worker.get(call.worker)) is not None:
                     consumer.leave()
             case _:
                 await self._run_operation(await self._queue(call), call, response)
@@ -196,8 +196,8 @@ class RemoteQueueServer:
     ) -> None:
         match call.call:
             case QueueOperation.RECEIVE:
-                consumer = self._by_worker.get(call.worker) or _RemoteConsumer(queue, call.worker)
-                self._by_worker[consumer.worker] = self._by_name[consumer.name] = consumer
+                consumer = self._consumers_by_worker.get(call.worker) or _RemoteConsumer(queue, call.worker)
+                self._consumers_by_worker[consumer.worker] = self._consumers_by_token_prefix[consumer.name] = consumer
                 self._renew_lease(consumer, call.wait_ms)
                 consumer.set_demand(Demand(call.weight or 1, call.priority))
                 for message in await consumer.receive(call.attempt_id, call.count, call.wait_ms):
@@ -225,7 +225,7 @@ class RemoteQueueServer:
         messages_by_queue: dict[MemoryQueue, list[Message]] = {}
         late = 0
         for token in tokens:
-            consumer = self._by_name.get(token[:_NAME_BYTES])
+            consumer = self._consumers_by_token_prefix.get(token[:_NAME_BYTES])
             if consumer is None:
                 late += 1
             elif (message := consumer.held.pop(token, None)) is not None:
@@ -241,10 +241,10 @@ class RemoteQueueServer:
             if consumer.silence.when() > until_s and not has_responded:
                 return
             consumer.silence.cancel()
-        consumer.silence = loop.call_at(until_s, self._forget, consumer)
+        consumer.silence = loop.call_at(until_s, self._drop_consumer_and_requeue, consumer)
 
-    def _forget(self, consumer: _RemoteConsumer) -> None:
-        if self._by_name.pop(consumer.name, None) is not None:
-            del self._by_worker[consumer.worker]
+    def _drop_consumer_and_requeue(self, consumer: _RemoteConsumer) -> None:
+        if self._consumers_by_token_prefix.pop(consumer.name, None) is not None:
+            del self._consumers_by_worker[consumer.worker]
             consumer.leave()
             consumer.queue.settle(Settlement.REQUEUE, list(consumer.held.values()))

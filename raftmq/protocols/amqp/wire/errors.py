@@ -48,13 +48,13 @@ def precondition_failed(text: str) -> AmqpError:
     return AmqpError(Code.PRECONDITION_FAILED, text)
 
 
-def resource_name(kind: str, name: str, vhost: VirtualHost) -> str:
+def describe_resource(kind: str, name: str, vhost: VirtualHost) -> str:
     """Describe a queue or an exchange as RabbitMQ's error messages do."""
     return f"{kind} '{name}' in vhost '{vhost.name}'"
 
 
 def not_found(kind: str, name: str, vhost: VirtualHost) -> AmqpError:
-    return AmqpError(Code.NOT_FOUND, f"no {resource_name(kind, name, vhost)}")
+    return AmqpError(Code.NOT_FOUND, f"no {describe_resource(kind, name, vhost)}")
 
 
 def to_amqp_error(error: RaftmqError) -> AmqpError:

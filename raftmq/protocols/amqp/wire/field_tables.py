@@ -35,14 +35,14 @@ class Timestamp(int):
     """An AMQP timestamp, in seconds since 1970."""
 
 
-def read_short(data: bytes, at: int) -> tuple[bytes, int]:
+def read_short_string(data: bytes, at: int) -> tuple[bytes, int]:
     """Read a short string, which has at most 255 bytes."""
     if at >= len(data) or (end := at + 1 + data[at]) > len(data):
         raise syntax_error(_CUT)
     return data[at + 1 : end], end
 
 
-def read_long(data: bytes, at: int) -> tuple[bytes, int]:
+def read_long_value(data: bytes, at: int) -> tuple[bytes, int]:
     """Read a value with a four-byte length: a long string, a table or an array."""
     end = at + 4 + int.from_bytes(data[at : at + 4], "big")
     if end > len(data):
@@ -57,7 +57,7 @@ def split_entries(table: bytes) -> Entries:
     entries = {}
     at = 0
     while at < len(table):
-        name, begin = read_short(table, at)
+        name, begin = read_short_string(table, at)
         at = _end_of_value(table, begin)
         entries[name.decode(errors="surrogateescape")] = table[begin:at]
     return entries
@@ -83,7 +83,7 @@ def decode_value(written: bytes, depth: int = 0) -> Any:
             raise syntax_error(f"field tables and arrays are nested more than {DEPTH_MAX} levels deep")
         if kind == _TABLE:
             return decode_bare_table(written[5:], depth + 1)
-        return [decode_value(item, depth + 1) for item in items_of(written)]
+        return [decode_value(item, depth + 1) for item in split_array_items(written)]
     if kind == _TIME:
         return Timestamp.from_bytes(written[1:], "big")
     if kind == _DECIMAL:
@@ -91,7 +91,7 @@ def decode_value(written: bytes, depth: int = 0) -> Any:
     return written[5:] if kind == _BYTES else None
 
 
-def items_of(written: bytes) -> list[bytes]:
+def split_array_items(written: bytes) -> list[bytes]:
     """Split an encoded array into its encoded items."""
     items = []
     at = 5

@@ -33,7 +33,7 @@ Properties = dict[str, bytes]
 
 
 @lru_cache(256)
-def _present(flags: int) -> tuple[tuple[str, int], ...]:
+def _properties_in_flags(flags: int) -> tuple[tuple[str, int], ...]:
     return tuple((name, size) for flag, name, size in _FLAGGED if flags & flag)
 
 
@@ -42,7 +42,7 @@ def read_properties(written: bytes) -> Properties:
     flags = int.from_bytes(written[:2], "big")
     at = 2
     properties: Properties = {}
-    for name, size in _present(flags):
+    for name, size in _properties_in_flags(flags):
         if size == _SHORT:
             at, size = at + 1, written[at] if at < len(written) else 0
         elif size == _TABLE:
@@ -54,19 +54,19 @@ def read_properties(written: bytes) -> Properties:
 
 
 @lru_cache(256)
-def small_table(table: bytes) -> Table:
+def parse_small_table(table: bytes) -> Table:
     """Parse a small header table, with a cache, because different messages often have the same headers."""
     return field_tables.decode_bare_table(table)
 
 
-def _ttl_ms(expiration: bytes) -> int:
+def _parse_expiration_ms(expiration: bytes) -> int:
     if not expiration.isdigit() or int(expiration) > TTL_MS_MAX:
         shown = expiration.decode(errors="replace")
         raise precondition_failed(f"invalid expiration '{shown}': must be from 0 to {TTL_MS_MAX} milliseconds")
     return int(expiration)
 
 
-def write_properties(properties: Mapping[str, bytes]) -> bytes:
+def encode_properties(properties: Mapping[str, bytes]) -> bytes:
     flags = 0
     parts = []
     for flag, name, size in _FLAGGED:
@@ -81,7 +81,7 @@ def write_properties(properties: Mapping[str, bytes]) -> bytes:
     return flags.to_bytes(2, "big") + b"".join(parts)
 
 
-def route_of(exchange: str | bytes, key: str | bytes) -> bytes:
+def encode_exchange_and_key(exchange: str | bytes, key: str | bytes) -> bytes:
     return field_tables.encode_short_string(exchange) + field_tables.encode_short_string(key)
 
 
@@ -100,17 +100,17 @@ class Envelope:
         self.properties = properties = read_properties(written)
         table = properties.get("headers", b"")
         self.headers: Mapping[str, Any] = (
-            small_table(table) if len(table) <= SMALL_BYTES else field_tables.decode_bare_table(table)
+            parse_small_table(table) if len(table) <= SMALL_BYTES else field_tables.decode_bare_table(table)
         )
         self.priority = properties["priority"][0] if "priority" in properties else 0
-        self.ttl_ms = _ttl_ms(properties["expiration"]) if "expiration" in properties else None
+        self.ttl_ms = _parse_expiration_ms(properties["expiration"]) if "expiration" in properties else None
         self.as_record: tuple[bool, bytes] | None = None
         """A cache that belongs to the module ``record_mapping``."""
 
     @classmethod
     def parse(cls, whole: bytes) -> Envelope:
         """Parse a message's serialized exchange, routing key and properties. Raise AmqpError if they are malformed."""
-        _, at = field_tables.read_short(whole, field_tables.read_short(whole, 0)[1])
+        _, at = field_tables.read_short_string(whole, field_tables.read_short_string(whole, 0)[1])
         return cls(whole[:at], whole[at:])
 
     @property
@@ -126,12 +126,12 @@ class Envelope:
         return self.raw_exchange.decode(errors="replace")
 
     @property
-    def raw_key(self) -> bytes:
+    def raw_routing_key(self) -> bytes:
         return self.route[2 + self.route[0] :]
 
     @property
     def key(self) -> str:
-        return self.raw_key.decode(errors="replace")
+        return self.raw_routing_key.decode(errors="replace")
 
     def extra_routing_keys(self, *names: str) -> list[str]:
         """Return the additional routing keys that the message lists in the headers `names` ("CC", "BCC" or both)."""
@@ -157,7 +157,7 @@ class Envelope:
                     entries[name] = field_tables.write(value)
             wanted["headers"] = field_tables.join_entries(entries)
         kept = {name: value for name, value in wanted.items() if value is not None}
-        return Envelope(route or self.route, write_properties(kept))
+        return Envelope(route or self.route, encode_properties(kept))
 
 
-NO_ENVELOPE = Envelope(route_of("", ""), write_properties({}))
+NO_ENVELOPE = Envelope(encode_exchange_and_key("", ""), encode_properties({}))

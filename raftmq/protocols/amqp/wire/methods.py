@@ -155,10 +155,10 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
 
 def _read(kind: str, payload: bytes, at: int) -> tuple[Any, int]:
     if kind in "sr":
-        text, at = fields.read_short(payload, at)
+        text, at = fields.read_short_string(payload, at)
         return text.decode() if kind == "s" else text, at
     if kind in "SF":
-        data, at = fields.read_long(payload, at)
+        data, at = fields.read_long_value(payload, at)
         return data if kind == "S" else fields.decode_bare_table(data), at
     number = _NUMBERS[kind]
     return number.unpack_from(payload, at)[0], at + number.size

@@ -15,14 +15,14 @@ from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.acl_mapping import (
     AclBinding,
     bindings_of,
-    check_creation,
-    check_enforced,
-    matches,
-    needs_no_rule,
+    check_rule_can_match,
+    is_redundant_binding,
+    matches_filter,
+    reject_create_on_cluster,
     rule_of,
 )
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
+from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error_fields
 from raftmq.v1 import rules_pb2
 
 if TYPE_CHECKING:
@@ -46,12 +46,12 @@ class AclHandlers:
         if session.calls.authorizer is None:
             return _NOT_ENFORCED
         try:
-            by_principal = await self._bindings(session)
+            by_principal = await self._bindings_by_principal(session)
         except RaftmqError as error:
-            return admin_error(error)
+            return admin_error_fields(error)
         by_resource: dict[tuple[int, str, int], list[Response]] = {}
         async for binding in iterate_with_pauses(chain.from_iterable(by_principal.values())):
-            if matches(request, binding):
+            if matches_filter(request, binding):
                 by_resource.setdefault(binding[:3], []).append(binding._asdict())
         resources = [
             {"resource_type": kind, "resource_name": name, "pattern_type": pattern, "acls": acls}
@@ -71,12 +71,12 @@ class AclHandlers:
         async for position, creation in iterate_with_pauses(enumerate(creations)):
             binding = _binding_of(creation)
             try:
-                check_creation(binding)
-                if not needs_no_rule(binding):
-                    check_enforced(rule := rule_of(binding), administrators)
+                reject_create_on_cluster(binding)
+                if not is_redundant_binding(binding):
+                    check_rule_can_match(rule := rule_of(binding), administrators)
                     rules[position] = rule
             except InvalidArgument as error:
-                results[position] = admin_error(error)
+                results[position] = admin_error_fields(error)
         positions = list(rules)
         for begin in range(0, len(positions), RULES_MAX):
             batch = positions[begin : begin + RULES_MAX]
@@ -85,7 +85,7 @@ class AclHandlers:
                 await session.call(rpc_methods.ADD_RULES, added, retry=True)
             except RaftmqError as error:
                 for position in batch:
-                    results[position] = admin_error(error)
+                    results[position] = admin_error_fields(error)
         return {"results": results}
 
     async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: KafkaSession) -> Response:
@@ -97,24 +97,24 @@ class AclHandlers:
             return {"filter_results": [_NOT_ENFORCED] * len(filters)}
         try:
             session.authorize(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
-            left = await self._bindings(session)
+            left = await self._bindings_by_principal(session)
             matched: list[list[AclBinding]] = []
             async for wanted in iterate_with_pauses(filters):
                 matched.append([])
                 async for principal in iterate_with_pauses(
                     list(left) if wanted.principal_filter is None else [wanted.principal_filter]
                 ):
-                    if matching := {binding for binding in left.get(principal, ()) if matches(wanted, binding)}:
+                    if matching := {binding for binding in left.get(principal, ()) if matches_filter(wanted, binding)}:
                         left[principal] = [binding for binding in left[principal] if binding not in matching]
                         matched[-1] += sorted(matching)
-            await _remove(list(chain.from_iterable(matched)), session)
+            await _remove_bindings(list(chain.from_iterable(matched)), session)
         except RaftmqError as error:
-            return {"filter_results": [admin_error(error)] * len(filters)}
+            return {"filter_results": [admin_error_fields(error)] * len(filters)}
         return {
             "filter_results": [{"matching_acls": [binding._asdict() for binding in bindings]} for bindings in matched]
         }
 
-    async def _bindings(self, session: KafkaSession) -> dict[str, list[AclBinding]]:
+    async def _bindings_by_principal(self, session: KafkaSession) -> dict[str, list[AclBinding]]:
         """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
@@ -137,7 +137,7 @@ def _binding_of(creation: request_types.CreateAclsCreation) -> AclBinding:
     )
 
 
-async def _remove(bindings: Sequence[AclBinding], session: KafkaSession) -> None:
+async def _remove_bindings(bindings: Sequence[AclBinding], session: KafkaSession) -> None:
     for begin in range(0, len(bindings), RULES_MAX):
         rules = [rule_to_proto(rule_of(binding)) for binding in bindings[begin : begin + RULES_MAX]]
         await session.call(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=rules), retry=True)

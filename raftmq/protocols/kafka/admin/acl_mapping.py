@@ -109,7 +109,7 @@ def bindings_of(rule: Rule) -> Iterator[AclBinding]:
                 yield AclBinding(resource, name, pattern, principal, ANY_HOST, operation, permission)
 
 
-def needs_no_rule(binding: AclBinding) -> bool:
+def is_redundant_binding(binding: AclBinding) -> bool:
     """Return whether an ACL binding is redundant in raftmq, where every user may write idempotently and use their own
     transactional ids.
     """
@@ -118,13 +118,13 @@ def needs_no_rule(binding: AclBinding) -> bool:
     )
 
 
-def check_creation(binding: AclBinding) -> None:
+def reject_create_on_cluster(binding: AclBinding) -> None:
     """Raise InvalidArgument for an ACL that has an effect in Kafka but none in raftmq: Create on the cluster."""
     if (binding.resource_type, binding.operation) == (ResourceType.CLUSTER, AclOperation.CREATE):
         raise InvalidArgument("Create on the cluster has no effect in raftmq: use Create on the topic '*' instead")
 
 
-def check_enforced(rule: Rule, administrators: Collection[str]) -> None:
+def check_rule_can_match(rule: Rule, administrators: Collection[str]) -> None:
     """Raise InvalidArgument for a new rule that would never match the clients that its Kafka ACL means.
 
     A certificate's subject is rejected even if a token could name such a user, because it is Kafka's default principal.
@@ -154,12 +154,12 @@ def rule_of(binding: AclBinding) -> Rule:
     if binding.permission_type not in set(PermissionType):
         raise InvalidArgument("the permission type must be Allow or Deny")
     allow, deny = (mask, 0) if binding.permission_type == PermissionType.ALLOW else (0, mask)
-    rule = Rule(binding.principal.removeprefix(USER_PREFIX), resource, _rule_name(binding), allow, deny)
+    rule = Rule(binding.principal.removeprefix(USER_PREFIX), resource, _rule_resource_name(binding), allow, deny)
     check_rule(rule, "acl")
     return rule
 
 
-def _rule_name(binding: AclBinding) -> str:
+def _rule_resource_name(binding: AclBinding) -> str:
     name = binding.resource_name
     is_literal = binding.pattern_type == PatternType.LITERAL
     if not is_literal and binding.pattern_type != PatternType.PREFIXED:
@@ -175,7 +175,7 @@ def _rule_name(binding: AclBinding) -> str:
     return name if is_literal else name + ANY_NAME
 
 
-def matches(wanted: request_types.DescribeAcls | request_types.DeleteAclsFilter, binding: AclBinding) -> bool:
+def matches_filter(wanted: request_types.DescribeAcls | request_types.DeleteAclsFilter, binding: AclBinding) -> bool:
     """Return whether a binding matches the filter of a DescribeAcls or DeleteAcls request."""
     return (
         wanted.resource_type_filter in (ANY, binding.resource_type)

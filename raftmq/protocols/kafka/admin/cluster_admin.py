@@ -13,11 +13,11 @@ from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
-from raftmq.protocols.kafka.admin.topics import brokers_of, controller_of, metadata_of, topic_code
+from raftmq.protocols.kafka.admin.topics import advertised_controller_id, brokers_of, fetch_metadata, topic_error_code
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.session import Address, KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_error_code
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class AdminHandlers:
 
     def __init__(self, config: NodeConfig, address_of: Callable[[NodeId], Address | None]) -> None:
         self._address_of = address_of
-        self._data = config.data_directory
+        self._data_directory = config.data_directory
 
     # -- records and logs --------------------------------------------------------------------------------------------
 
@@ -59,7 +59,7 @@ class AdminHandlers:
                 deletion.timeout.FromMilliseconds(within_ms)
                 done = await session.call(rpc_methods.DELETE_RECORDS, deletion, within_ms + 1_000)
             except RaftmqError as error:
-                return response | {"error_code": topic_code(error)}
+                return response | {"error_code": topic_error_code(error)}
             return response | {"low_watermark": done.log_start_offset}
 
         return {"topics": await map_partitions(request.topics, "partitions", delete)}
@@ -85,9 +85,9 @@ class AdminHandlers:
                     "offset_lag": max(0, replica.high_watermark - replica.log_end_offset),
                 }
                 topics.setdefault(replica.topic, []).append(size)
-        disk = await asyncio.to_thread(shutil.disk_usage, self._data)
+        disk = await asyncio.to_thread(shutil.disk_usage, self._data_directory)
         directory = {
-            "log_dir": str(self._data),
+            "log_dir": str(self._data_directory),
             "topics": [{"name": name, "partitions": partitions} for name, partitions in sorted(topics.items())],
             "total_bytes": disk.total,
             "usable_bytes": disk.free,
@@ -111,7 +111,7 @@ class AdminHandlers:
                 except (UnknownTopic, UnknownPartition):
                     code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 except RaftmqError as error:
-                    return {"error_code": coordinator_code(error)}
+                    return {"error_code": coordinator_error_code(error)}
             responses = [{"partition_index": number, "error_code": code} for number in numbers]
             topics.append({"name": topic.name, "partitions": responses})
         return {"topics": topics}
@@ -127,12 +127,12 @@ class AdminHandlers:
                 "error_message": "raftmq has no separate controller endpoints: request the broker endpoints",
                 "endpoint_type": request.endpoint_type,
             }
-        metadata = await metadata_of(session)
+        metadata = await fetch_metadata(session)
         brokers = brokers_of(metadata, self._address_of, fenced=request.include_fenced_brokers)
         reached = {broker["node_id"] for broker in brokers if not broker["is_fenced"]}
         return {
             "cluster_id": metadata.header.cluster_id,
-            "controller_id": controller_of(metadata, reached),
+            "controller_id": advertised_controller_id(metadata, reached),
             "brokers": [{"broker_id": broker["node_id"], **broker} for broker in brokers],
             "cluster_authorized_operations": authorized_operations(
                 session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations

@@ -43,45 +43,45 @@ LOG_APPEND_TIME = "LogAppendTime"
 TIMESTAMP_AHEAD = "message.timestamp.after.max.ms"
 
 
-def _number(default: int | None, kind: ConfigType = ConfigType.LONG) -> StoredConfig:
+def _numeric_config(default: int | None, kind: ConfigType = ConfigType.LONG) -> StoredConfig:
     return StoredConfig(kind, r"-?\d{1,19}", None if default is None else str(default))
 
 
-def _boolean(default: str | None) -> StoredConfig:
+def _boolean_config(default: str | None) -> StoredConfig:
     return StoredConfig(ConfigType.BOOLEAN, "(?i:true|false)", default)
 
 
 _REPLICAS = StoredConfig(ConfigType.LIST, r"\*|(\d+:\d+(,\d+:\d+)*)?", "")
 
 STORED = {
-    "compression.gzip.level": _number(-1, ConfigType.INT),
-    "compression.lz4.level": _number(9, ConfigType.INT),
+    "compression.gzip.level": _numeric_config(-1, ConfigType.INT),
+    "compression.lz4.level": _numeric_config(9, ConfigType.INT),
     "compression.type": StoredConfig(ConfigType.STRING, "uncompressed|zstd|lz4|snappy|gzip|producer", "producer"),
-    "compression.zstd.level": _number(3, ConfigType.INT),
-    "errors.deadletterqueue.group.enable": _boolean("false"),
-    "file.delete.delay.ms": _number(60_000),
-    "flush.messages": _number(LONG_MAX),
-    "flush.ms": _number(LONG_MAX),
+    "compression.zstd.level": _numeric_config(3, ConfigType.INT),
+    "errors.deadletterqueue.group.enable": _boolean_config("false"),
+    "file.delete.delay.ms": _numeric_config(60_000),
+    "flush.messages": _numeric_config(LONG_MAX),
+    "flush.ms": _numeric_config(LONG_MAX),
     "follower.replication.throttled.replicas": _REPLICAS,
-    "index.interval.bytes": _number(4096, ConfigType.INT),
+    "index.interval.bytes": _numeric_config(4096, ConfigType.INT),
     "leader.replication.throttled.replicas": _REPLICAS,
-    "max.decompressed.message.bytes": _number(2**31 - 9, ConfigType.INT),
-    "message.downconversion.enable": _boolean(None),
+    "max.decompressed.message.bytes": _numeric_config(2**31 - 9, ConfigType.INT),
+    "message.downconversion.enable": _boolean_config(None),
     "message.format.version": StoredConfig(ConfigType.STRING, r"[\w.-]{1,20}", None),
-    TIMESTAMP_AHEAD: _number(3_600_000),
-    "message.timestamp.before.max.ms": _number(LONG_MAX),
-    "message.timestamp.difference.max.ms": _number(None),
+    TIMESTAMP_AHEAD: _numeric_config(3_600_000),
+    "message.timestamp.before.max.ms": _numeric_config(LONG_MAX),
+    "message.timestamp.difference.max.ms": _numeric_config(None),
     TIMESTAMP_TYPE: StoredConfig(ConfigType.STRING, f"CreateTime|{LOG_APPEND_TIME}", "CreateTime"),
-    "preallocate": _boolean("false"),
-    "remote.copy.lag.bytes": _number(-1),
-    "remote.copy.lag.ms": _number(0),
-    "remote.log.copy.disable": _boolean("false"),
-    "remote.log.delete.on.disable": _boolean("false"),
-    "segment.bytes": _number(2**30, ConfigType.INT),
-    "segment.index.bytes": _number(10 * 2**20, ConfigType.INT),
-    "segment.jitter.ms": _number(0),
-    "segment.ms": _number(7 * 86_400_000),
-    "unclean.leader.election.enable": _boolean("false"),
+    "preallocate": _boolean_config("false"),
+    "remote.copy.lag.bytes": _numeric_config(-1),
+    "remote.copy.lag.ms": _numeric_config(0),
+    "remote.log.copy.disable": _boolean_config("false"),
+    "remote.log.delete.on.disable": _boolean_config("false"),
+    "segment.bytes": _numeric_config(2**30, ConfigType.INT),
+    "segment.index.bytes": _numeric_config(10 * 2**20, ConfigType.INT),
+    "segment.jitter.ms": _numeric_config(0),
+    "segment.ms": _numeric_config(7 * 86_400_000),
+    "unclean.leader.election.enable": _boolean_config("false"),
 }
 """The configs that are kept in `TopicSettings.kafka_settings`. Only `TIMESTAMP_TYPE` and `TIMESTAMP_AHEAD` have an
 effect."""

@@ -13,11 +13,11 @@ from raftmq.config import NodeConfig
 from raftmq.errors import ClusterTooOld, InvalidArgument, PermissionDenied, UnexpectedVersion, UnknownTopic
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.admin.config_catalog import STORED
-from raftmq.protocols.kafka.admin.topics import default_policy, respond_each, warn_of_two_replicas
+from raftmq.protocols.kafka.admin.topics import default_policy, respond_per_item, warn_of_two_replicas
 from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore
-from raftmq.protocols.kafka.wire.errors import ErrorCode, share_group_error
+from raftmq.protocols.kafka.wire.errors import ErrorCode, share_group_error_fields
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
 
@@ -52,10 +52,10 @@ class ConfigHandlers:
     ) -> None:
         self._share_groups = share_groups
         self._address_of = address_of
-        self._configs = _node_configs(config)
-        self._policy = default_policy(config.cluster)
-        self._node = config.node_id
-        self._protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
+        self._broker_configs = _node_configs(config)
+        self._default_topic_policy = default_policy(config.cluster)
+        self._node_id = config.node_id
+        self._security_protocol = "PLAINTEXT" if config.cluster.tls is None else "SSL"
 
     async def describe_configs(
         self, request: request_types.DescribeConfigs, _version: int, session: KafkaSession
@@ -70,27 +70,29 @@ class ConfigHandlers:
             configs = await self._configs_of(resource, session)
             return {"configs": [format_config(config) for config in configs if not wanted or config["name"] in wanted]}
 
-        return {"results": await _respond_each(request.resources, describe)}
+        return {"results": await _respond_per_resource(request.resources, describe)}
 
     async def _configs_of(
         self, resource: request_types.DescribeConfigsResource, session: KafkaSession
     ) -> list[dict[str, Any]]:
         """Return the configs of a resource. Raise InvalidArgument if its type has none."""
         if resource.resource_type == TOPIC:
-            return topic_configs.describe(await _topic(resource.resource_name, session), self._policy)
+            return topic_configs.describe(await _topic(resource.resource_name, session), self._default_topic_policy)
         if resource.resource_type == GROUP:
             return await self._share_groups.describe_configs(resource.resource_name, session)
         if resource.resource_type != BROKER:
             raise InvalidArgument("only topics, brokers and groups have configs")
         session.authorize(rpc_methods.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())
-        if resource.resource_name not in ("", self._configs["node.id"]):
+        if resource.resource_name not in ("", self._broker_configs["node.id"]):
             raise InvalidArgument(
-                f"the request is for node {resource.resource_name}, but it reached node {self._configs['node.id']}: "
-                "send it to the broker whose configs it asks for"
+                f"the request is for node {resource.resource_name}, but it reached node "
+                f"{self._broker_configs['node.id']}: send it to the broker whose configs it asks for"
             )
-        host, port = self._address_of(self._node) or ("", 0)
-        listener = {"advertised.listeners": f"{self._protocol}://{host}:{port}"}
-        return [topic_configs.read_only_config(name, value) for name, value in {**self._configs, **listener}.items()]
+        host, port = self._address_of(self._node_id) or ("", 0)
+        listener = {"advertised.listeners": f"{self._security_protocol}://{host}:{port}"}
+        return [
+            topic_configs.read_only_config(name, value) for name, value in {**self._broker_configs, **listener}.items()
+        ]
 
     async def alter_configs(
         self, request: request_types.AlterConfigs, _version: int, session: KafkaSession
@@ -111,7 +113,7 @@ class ConfigHandlers:
                 config.name: config.value for config in resource.configs or ()
             }
 
-        return await _alter_each(request, session, changes_of, group_changes_of, self._share_groups)
+        return await _alter_each_resource(request, session, changes_of, group_changes_of, self._share_groups)
 
     async def incremental_alter_configs(
         self, request: request_types.IncrementalAlterConfigs, _version: int, session: KafkaSession
@@ -126,7 +128,7 @@ class ConfigHandlers:
         def group_changes_of(resource: request_types.IncrementalAlterConfigsResource) -> Changes:
             return {config.name: _value_after_change(config, "") for config in resource.configs or ()}
 
-        return await _alter_each(request, session, changes_of, group_changes_of, self._share_groups)
+        return await _alter_each_resource(request, session, changes_of, group_changes_of, self._share_groups)
 
 
 def _value_after_change(config: request_types.IncrementalAlterConfigsResourceConfig, present: str) -> str | None:
@@ -134,16 +136,18 @@ def _value_after_change(config: request_types.IncrementalAlterConfigsResourceCon
     operation = config.config_operation
     if operation in (ConfigOperation.SET, ConfigOperation.DELETE):
         return config.value if operation == ConfigOperation.SET else None
-    if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or not topic_configs.is_list(config.name):
+    if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or not topic_configs.is_list_config(
+        config.name
+    ):
         raise InvalidArgument(f"unsupported operation on {config.name}: use SET, or DELETE to restore the default")
-    items = topic_configs.list_items(present)
-    named = topic_configs.list_items(config.value or "")
+    items = topic_configs.split_list_value(present)
+    named = topic_configs.split_list_value(config.value or "")
     if operation == ConfigOperation.APPEND:
         return ",".join(dict.fromkeys([*items, *named]))
     return ",".join(item for item in items if item not in named)
 
 
-async def _alter_each(
+async def _alter_each_resource(
     request: request_types.AlterConfigs | request_types.IncrementalAlterConfigs,
     session: KafkaSession,
     changes_of: Callable[[Any, broker_pb2.TopicInfo], Changes],
@@ -194,11 +198,11 @@ async def _alter_each(
     resources: Sequence[request_types.AlterConfigsResource | request_types.IncrementalAlterConfigsResource] = (
         request.resources
     )
-    return {"responses": await _respond_each(resources, alter)}
+    return {"responses": await _respond_per_resource(resources, alter)}
 
 
-async def _respond_each(resources: Sequence[Any], work: Callable[[Any], Awaitable[Response]]) -> list[Response]:
-    """Like ``respond_each``, with the error codes that clients expect for groups."""
+async def _respond_per_resource(resources: Sequence[Any], work: Callable[[Any], Awaitable[Response]]) -> list[Response]:
+    """Like ``respond_per_item``, with the error codes that clients expect for groups."""
 
     async def respond(resource: Any) -> Response:
         try:
@@ -207,11 +211,13 @@ async def _respond_each(resources: Sequence[Any], work: Callable[[Any], Awaitabl
             if resource.resource_type != GROUP:
                 raise
             code = (
-                ErrorCode.INVALID_CONFIG if isinstance(error, UnknownTopic) else share_group_error(error)["error_code"]
+                ErrorCode.INVALID_CONFIG
+                if isinstance(error, UnknownTopic)
+                else share_group_error_fields(error)["error_code"]
             )
             return {"error_code": code, "error_message": error.message}
 
-    return await respond_each(resources, _RESOURCE, respond)
+    return await respond_per_item(resources, _RESOURCE, respond)
 
 
 async def _topic(name: str, session: KafkaSession) -> broker_pb2.TopicInfo:

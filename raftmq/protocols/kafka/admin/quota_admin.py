@@ -12,14 +12,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.principals import foreign_name_problem
+from raftmq.common.auth.principals import kafka_principal_hint
 from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import admin_error
+from raftmq.protocols.kafka.wire.errors import admin_error_fields
 from raftmq.v1 import admin_pb2
 
 if TYPE_CHECKING:
@@ -43,10 +43,10 @@ class QuotaHandlers:
         self, request: request_types.DescribeClientQuotas, _version: int, session: KafkaSession
     ) -> Response:
         try:
-            quotas = await self._quotas(session)
+            quotas = await self._load_quotas(session)
         except RaftmqError as error:
-            return admin_error(error)
-        types = _entity_types(session)
+            return admin_error_fields(error)
+        types = _supported_entity_types(session)
         filters = request.components or ()
         if not filters:
             entity_type = types[0]
@@ -60,7 +60,7 @@ class QuotaHandlers:
         entries = [
             {"entity": [{"entity_type": entity_type, "entity_name": name or None}], "values": values}
             for name in names
-            if name in quotas and (values := _values_of(quotas[name]))
+            if name in quotas and (values := _quota_rate_entries(quotas[name]))
         ]
         return {"entries": entries}
 
@@ -75,36 +75,36 @@ class QuotaHandlers:
             try:
                 session.authorize(rpc_methods.SET_QUOTA, admin_pb2.SetQuotaRequest())
                 is_set = not all(change.remove for change in entry.ops or ())
-                name = _name_of(entry.entity or (), _entity_types(session), is_set=is_set)
+                name = _quota_name_of_entity(entry.entity or (), _supported_entity_types(session), is_set=is_set)
                 if quotas is None:
-                    quotas = await self._quotas(session)
+                    quotas = await self._load_quotas(session)
                 quota = _apply_quota_changes(quotas.get(name) or admin_pb2.Quota(client_id=name), entry.ops or ())
                 if not request.validate_only:
                     await _store(quota, session)
                     quotas[name] = quota
             except RaftmqError as error:
-                results.append({"entity": entity, **admin_error(error)})
+                results.append({"entity": entity, **admin_error_fields(error)})
             else:
                 results.append({"entity": entity})
         return {"entries": results}
 
-    async def _quotas(self, session: KafkaSession) -> dict[str, admin_pb2.Quota]:
+    async def _load_quotas(self, session: KafkaSession) -> dict[str, admin_pb2.Quota]:
         """Return all quotas by name, including those just set through another node."""
         await self._view.controller.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
 
-def _entity_types(session: KafkaSession) -> tuple[str, ...]:
+def _supported_entity_types(session: KafkaSession) -> tuple[str, ...]:
     """Return the Kafka quota entity types (user or client id) that this cluster supports, with the usual one first."""
     return (CLIENT_ID, USER) if session.calls.authorizer is None else (USER,)
 
 
-def _values_of(quota: admin_pb2.Quota) -> list[Response]:
+def _quota_rate_entries(quota: admin_pb2.Quota) -> list[Response]:
     return [{"key": key, "value": rate} for key, field in RATES.items() if (rate := getattr(quota, field))]
 
 
-def _name_of(
+def _quota_name_of_entity(
     entity: Sequence[request_types.AlterClientQuotasEntryEntity], types: Sequence[str], *, is_set: bool
 ) -> str:
     """Return the name under which the entity's quota is stored. Raises InvalidArgument.
@@ -116,7 +116,7 @@ def _name_of(
     name = entity[0].entity_name
     if name is not None and not is_client_id(name):
         raise InvalidArgument("the name must have 1 to 128 printable ASCII characters and no spaces")
-    if entity[0].entity_type == USER and is_set and (problem := foreign_name_problem(name or "")):
+    if entity[0].entity_type == USER and is_set and (problem := kafka_principal_hint(name or "")):
         raise InvalidArgument(problem)
     return name or DEFAULT
 

@@ -15,7 +15,7 @@ from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
+from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error_fields
 from raftmq.v1 import access_pb2
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class ScramHandlers:
         try:
             listed = await session.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
         except RaftmqError as error:
-            return admin_error(error)
+            return admin_error_fields(error)
         credentials_by_user = {
             user.name: {
                 "credential_infos": [
@@ -63,13 +63,13 @@ class ScramHandlers:
         for upsertion in request.upsertions or ():
             changes.setdefault(upsertion.name, ([], []))[1].append(upsertion)
         results = [
-            {"user": name, **await _alter(name, deleted, upserted, session)}
+            {"user": name, **await _alter_user_credentials(name, deleted, upserted, session)}
             async for name, (deleted, upserted) in iterate_with_pauses(changes.items())
         ]
         return {"results": results}
 
 
-async def _alter(
+async def _alter_user_credentials(
     name: str,
     deleted: Sequence[int],
     upserted: Sequence[request_types.AlterUserScramCredentialsUpsertion],
@@ -84,21 +84,21 @@ async def _alter(
         return {"error_code": ErrorCode.DUPLICATE_RESOURCE, "error_message": message}
     change = access_pb2.AlterScramCredentialsRequest(
         name=name,
-        verifiers=[_verifier(upsertion) for upsertion in upserted],
+        verifiers=[_verifier_from_upsertion(upsertion) for upsertion in upserted],
         deleted_mechanisms=[_MECHANISMS[number] for number in deleted],
     )
     try:
         await session.call(rpc_methods.ALTER_SCRAM_CREDENTIALS, change)
     except NotFound as error:
-        return admin_error(error, ErrorCode.RESOURCE_NOT_FOUND)
+        return admin_error_fields(error, ErrorCode.RESOURCE_NOT_FOUND)
     except InvalidArgument as error:
-        return admin_error(error, ErrorCode.UNACCEPTABLE_CREDENTIAL)
+        return admin_error_fields(error, ErrorCode.UNACCEPTABLE_CREDENTIAL)
     except RaftmqError as error:
-        return admin_error(error)
+        return admin_error_fields(error)
     return {}
 
 
-def _verifier(upsertion: request_types.AlterUserScramCredentialsUpsertion) -> access_pb2.ScramVerifier:
+def _verifier_from_upsertion(upsertion: request_types.AlterUserScramCredentialsUpsertion) -> access_pb2.ScramVerifier:
     made = verifier_of_salted_password(
         _MECHANISMS[upsertion.mechanism], upsertion.salted_password or b"", upsertion.salt, upsertion.iterations
     )

@@ -91,12 +91,12 @@ def parse_kafka_settings(text: str) -> Mapping[str, str]:
     return MappingProxyType({name: value for name, _, value in words})
 
 
-def has_time_of_append(kafka_settings: str) -> bool:
+def uses_log_append_time(kafka_settings: str) -> bool:
     """Return whether the topic uses LogAppendTime instead of the producer's timestamps."""
     return parse_kafka_settings(kafka_settings).get(TIMESTAMP_TYPE) == LOG_APPEND_TIME
 
 
-def timestamp_ahead_ms(kafka_settings: str) -> int:
+def max_timestamp_ahead_ms(kafka_settings: str) -> int:
     """Return the maximum number of milliseconds by which a record's timestamp is expected to be ahead of its append
     time, according to the topic's Kafka configs.
     """
@@ -104,12 +104,12 @@ def timestamp_ahead_ms(kafka_settings: str) -> int:
     return int(text if text.isdecimal() else STORED[TIMESTAMP_AHEAD].default or 0)
 
 
-def is_list(name: str) -> bool:
+def is_list_config(name: str) -> bool:
     """Return whether the value of a config is a comma-separated list."""
     return (STORED[name].type if name in STORED else _TYPES.get(name)) is ConfigType.LIST
 
 
-def list_items(text: str) -> list[str]:
+def split_list_value(text: str) -> list[str]:
     """Split a list value, which some tools send with brackets or spaces."""
     return [word for item in text.strip("[] ").split(",") if (word := item.strip())]
 
@@ -136,7 +136,7 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
             if name in NAMES or name in _OWN:  # as in Kafka, deleting an unknown config is not an error
                 settings[_find_setting(name).name] = _find_setting(name).default
             continue
-        text = ",".join(list_items(given)) if is_list(name) else given.strip()
+        text = ",".join(split_list_value(given)) if is_list_config(name) else given.strip()
         if name in STORED:
             stored[name] = _validate_text_config(name, text)
             continue
@@ -207,7 +207,7 @@ def _to_setting_value(name: str, text: str, replicas: int) -> Value:
 
 
 def _parse_cleanup_policy(text: str) -> str:
-    policy = _POLICIES.get(",".join(sorted(list_items(text))))
+    policy = _POLICIES.get(",".join(sorted(split_list_value(text))))
     if policy is None:
         raise InvalidArgument(f"{CLEANUP} must be delete, compact or both, not {text[:50]!r}")
     return policy
@@ -255,7 +255,7 @@ async def write(
         request.max_batch_bytes = allowed
     local_retention = [TOPIC_SETTINGS[NAMES[name]].path for name in LOCAL_RETENTION]
     idle = [local_retention, [TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
-    if not has_time_of_append(request.kafka_settings):
+    if not uses_log_append_time(request.kafka_settings):
         idle.append(["kafka_settings"])
     if request.cleanup_policy > broker_pb2.CLEANUP_POLICY_DELETE:
         idle = [local_retention]
@@ -291,14 +291,14 @@ def describe(topic: broker_pb2.TopicInfo, policy: TopicPolicy = _DEFAULT_POLICY)
             is_own = value not in (setting.default, getattr(policy, setting.name, None))
             is_own &= not (name == MIN_IN_SYNC and value == majority(topic.replication_factor))
         kind = _TYPES.get(name, ConfigType.LONG) if name in NAMES else ConfigType.STRING
-        entries.append(_entry(name, text, kind, is_own=is_own) | {"documentation": setting.help})
+        entries.append(_config_entry(name, text, kind, is_own=is_own) | {"documentation": setting.help})
     for name, config in STORED.items():
         if (shown := stored.get(name, config.default)) is not None:
-            entries.append(_entry(name, shown, config.type, is_own=name in stored))
+            entries.append(_config_entry(name, shown, config.type, is_own=name in stored))
     return entries
 
 
-def _entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str, Any]:
+def _config_entry(name: str, text: str, kind: ConfigType, *, is_own: bool) -> dict[str, Any]:
     source = ConfigSource.TOPIC if is_own else ConfigSource.DEFAULT
     return {"name": name, "value": text, "config_source": source, "config_type": kind}
 

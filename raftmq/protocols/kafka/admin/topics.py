@@ -55,11 +55,13 @@ class TopicHandlers:
     def __init__(self, address_of: Callable[[NodeId], Address | None], policy: TopicPolicy, *, creates: bool) -> None:
         self._address_of = address_of
         self._policy = policy
-        self._creates = creates
+        self._auto_creates_topics = creates
 
     async def metadata(self, request: request_types.Metadata, version: int, session: KafkaSession) -> Response:
         wants_all = request.topics is None or (version == 0 and not request.topics)
-        cluster_metadata = await metadata_of(session, None if wants_all else _names(request.topics or (), session))
+        cluster_metadata = await fetch_metadata(
+            session, None if wants_all else _requested_topic_names(request.topics or (), session)
+        )
         by_name = {topic.name: topic for topic in cluster_metadata.topics if not topic.internal}
         brokers = brokers_of(cluster_metadata, self._address_of)
         reached = {broker["node_id"] for broker in brokers}
@@ -84,7 +86,7 @@ class TopicHandlers:
         return {
             "brokers": brokers,
             "cluster_id": cluster_metadata.header.cluster_id,
-            "controller_id": controller_of(cluster_metadata, reached),
+            "controller_id": advertised_controller_id(cluster_metadata, reached),
             "topics": topics,
             "cluster_authorized_operations": authorized_operations(
                 session, Resource.CLUSTER, requested=request.include_cluster_authorized_operations
@@ -95,14 +97,14 @@ class TopicHandlers:
         """Return the error code for a missing topic, after creating it if that is enabled."""
         if name is None:
             return ErrorCode.UNKNOWN_TOPIC_ID
-        if not (name and may_create and self._creates) or name in KAFKA_INTERNAL_TOPICS:
+        if not (name and may_create and self._auto_creates_topics) or name in KAFKA_INTERNAL_TOPICS:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         try:
             await session.call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name=name))
         except AlreadyExists:
             pass
         except RaftmqError as error:
-            return topic_code(error)
+            return topic_error_code(error)
         return ErrorCode.LEADER_NOT_AVAILABLE  # the client asks once more, and finds it
 
     # -- administration ----------------------------------------------------------------------------------------------
@@ -151,7 +153,7 @@ class TopicHandlers:
         responses: list[Response] = []
         for first in range(0, len(wanted), SIDE_BY_SIDE):
             creations = (
-                respond_each([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE]
+                respond_per_item([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE]
             )
             responses += chain.from_iterable(await asyncio.gather(*creations))
         return {"topics": responses}
@@ -169,11 +171,11 @@ class TopicHandlers:
             alter = admin_pb2.AlterTopicRequest(
                 name=topic.name, partitions=max(topic.count, 0), validate_only=request.validate_only
             )
-            alter.assignments.extend(_assignments(topic.assignments or ()))
+            alter.assignments.extend(_to_replica_assignments(topic.assignments or ()))
             await session.call(rpc_methods.ALTER_TOPIC, alter, within_ms + 1_000)
             return {}
 
-        return {"results": await respond_each(request.topics, ("name",), create)}
+        return {"results": await respond_per_item(request.topics, ("name",), create)}
 
     async def delete_topics(
         self, request: request_types.DeleteTopics, _version: int, session: KafkaSession
@@ -183,7 +185,7 @@ class TopicHandlers:
         wanted += [SimpleNamespace(name=topic.name, topic_id=topic.topic_id) for topic in request.topics or ()]
         names: dict[UUID, str] = {}
         if any(topic.name is None for topic in wanted):
-            metadata = await metadata_of(session, _names(wanted, session))
+            metadata = await fetch_metadata(session, _requested_topic_names(wanted, session))
             names = {_uuid(topic): topic.name for topic in metadata.topics if not topic.internal}
 
         async def delete(topic: SimpleNamespace) -> Response:
@@ -195,7 +197,7 @@ class TopicHandlers:
             await session.call(rpc_methods.DELETE_TOPIC, deletion)
             return {"name": deletion.name}
 
-        return {"responses": await respond_each(wanted, ("name", "topic_id"), delete)}
+        return {"responses": await respond_per_item(wanted, ("name", "topic_id"), delete)}
 
 
 def default_policy(cluster: ClusterConfig) -> TopicPolicy:
@@ -228,7 +230,7 @@ def _to_create_request(topic: request_types.CreateTopicsTopic) -> admin_pb2.Crea
     ordered = sorted(topic.assignments, key=lambda assignment: assignment.partition_index)
     if [assignment.partition_index for assignment in ordered] != list(range(len(ordered))):
         raise InvalidArgument("the partitions must be numbered from 0, without gaps", field="assignments")
-    assignments = _assignments(ordered)
+    assignments = _to_replica_assignments(ordered)
     return admin_pb2.CreateTopicRequest(
         name=topic.name,
         partitions=len(assignments),
@@ -237,7 +239,7 @@ def _to_create_request(topic: request_types.CreateTopicsTopic) -> admin_pb2.Crea
     )
 
 
-def _assignments(
+def _to_replica_assignments(
     wanted: Iterable[request_types.CreateTopicsTopicAssignment | request_types.CreatePartitionsTopicAssignment],
 ) -> list[admin_pb2.ReplicaAssignment]:
     """Translate Kafka's replica assignments to raftmq's. A negative broker id becomes 0, which is also invalid but fits
@@ -249,12 +251,14 @@ def _assignments(
     ]
 
 
-def _names(topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: KafkaSession) -> list[str]:
+def _requested_topic_names(
+    topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: KafkaSession
+) -> list[str]:
     """Return the names of the requested topics. An unknown topic id has the empty name."""
     return [session.calls.topic_name(topic.topic_id.int) if topic.name is None else topic.name for topic in topics]
 
 
-async def metadata_of(session: KafkaSession, topics: Sequence[str] | None = ()) -> broker_pb2.GetMetadataResponse:
+async def fetch_metadata(session: KafkaSession, topics: Sequence[str] | None = ()) -> broker_pb2.GetMetadataResponse:
     """Return the nodes and the named topics as this node knows them, or all topics for None.
 
     Wait while it knows no live node, as during a cluster start, because a client that gets an empty broker list asks
@@ -285,7 +289,7 @@ def brokers_of(
     return brokers
 
 
-def controller_of(metadata: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
+def advertised_controller_id(metadata: broker_pb2.GetMetadataResponse, reached: Collection[int]) -> int:
     """Return the node id to advertise as the Kafka controller. Any node will do, because all forward controller
     requests.
 
@@ -294,7 +298,7 @@ def controller_of(metadata: broker_pb2.GetMetadataResponse, reached: Collection[
     return metadata.controller_node_id if metadata.controller_node_id in reached else min(reached, default=-1)
 
 
-async def respond_each(
+async def respond_per_item(
     items: Iterable[ItemT] | None,
     names: Sequence[str],
     work: Callable[[ItemT], Awaitable[Response]],
@@ -309,7 +313,7 @@ async def respond_each(
         try:
             response = await work(item)
         except RaftmqError as error:
-            code = topic_code(error)
+            code = topic_error_code(error)
             if code is ErrorCode.NOT_LEADER_OR_FOLLOWER:
                 code = ErrorCode.NOT_CONTROLLER
             response = {"error_code": code, "error_message": error.message}
@@ -317,7 +321,7 @@ async def respond_each(
     return responses
 
 
-def topic_code(error: RaftmqError) -> ErrorCode:
+def topic_error_code(error: RaftmqError) -> ErrorCode:
     """Return the error code that topic admin tools expect."""
     if isinstance(error, UnknownTopic):
         return ErrorCode.UNKNOWN_TOPIC_ID if error.field == "topic_id" else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -346,11 +350,11 @@ def _topic(topic: broker_pb2.TopicInfo, reached: set[Any]) -> Response:
         "error_code": ErrorCode.NONE,
         "name": topic.name,
         "topic_id": _uuid(topic),
-        "partitions": [_partition(partition, reached) for partition in topic.partitions],
+        "partitions": [_partition_metadata(partition, reached) for partition in topic.partitions],
     }
 
 
-def _partition(partition: broker_pb2.PartitionInfo, reached: set[Any]) -> Response:
+def _partition_metadata(partition: broker_pb2.PartitionInfo, reached: set[Any]) -> Response:
     replicas: Sequence[int] = partition.replicas
     leader = partition.leader_node_id if partition.leader_node_id in reached else -1
     return {

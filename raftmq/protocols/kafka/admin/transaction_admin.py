@@ -16,10 +16,10 @@ from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
-from raftmq.protocols.kafka.admin.topics import topic_code
+from raftmq.protocols.kafka.admin.topics import topic_error_code
 from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, transaction_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, transaction_error_code
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ PAGE = 10_000
 END_WITHIN_MS = 5_000
 
 
-class TransactionToolHandlers:
+class TransactionAdminHandlers:
     """Handles DescribeProducers, ListTransactions, DescribeTransactions and WriteTxnMarkers."""
 
     def __init__(self, view: MetadataView) -> None:
@@ -58,9 +58,9 @@ class TransactionToolHandlers:
     ) -> Response:
         async def describe(topic: str, index: int) -> Response:
             try:
-                producers = [producer async for producer in _producers(session, topic, index)]
+                producers = [producer async for producer in _list_producer_states(session, topic, index)]
             except RaftmqError as error:
-                return {"partition_index": index, "error_code": topic_code(error), "error_message": error.message}
+                return {"partition_index": index, "error_code": topic_error_code(error), "error_message": error.message}
             return {"partition_index": index, "active_producers": producers}
 
         return {"topics": await map_partitions(request.topics, "partition_indexes", describe)}
@@ -81,7 +81,7 @@ class TransactionToolHandlers:
         except InvalidArgument:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except RaftmqError as error:
-            code = transaction_code(error)
+            code = transaction_error_code(error)
             # Tools retry this code.
             is_passing = code in (ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.CONCURRENT_TRANSACTIONS)
             return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS if is_passing else code}
@@ -115,7 +115,7 @@ class TransactionToolHandlers:
             except UnknownTransaction:
                 state = {"error_code": ErrorCode.TRANSACTIONAL_ID_NOT_FOUND}
             except RaftmqError as error:
-                state = {"error_code": transaction_code(error)}
+                state = {"error_code": transaction_error_code(error)}
             states.append({"transactional_id": name, **state})
         return {"transaction_states": states}
 
@@ -127,12 +127,14 @@ class TransactionToolHandlers:
         """Abort transactions that an operator has found hanging in a partition."""
         return {
             "markers": [
-                {"producer_id": marker.producer_id, "topics": await self._abort(marker, session)}
+                {"producer_id": marker.producer_id, "topics": await self._abort_hanging_transaction(marker, session)}
                 async for marker in iterate_with_pauses(request.markers)
             ]
         }
 
-    async def _abort(self, marker: request_types.WriteTxnMarkersMarker, session: KafkaSession) -> list[Response]:
+    async def _abort_hanging_transaction(
+        self, marker: request_types.WriteTxnMarkersMarker, session: KafkaSession
+    ) -> list[Response]:
         code = await _abort_through_coordinator(marker, session)
 
         async def end(topic: str, index: int) -> Response:
@@ -149,7 +151,7 @@ class TransactionToolHandlers:
         This is for a transaction that its coordinator has forgotten after data loss, and would never end.
         """
         try:
-            async for producer in _producers(session, topic, index, marker.producer_id):
+            async for producer in _list_producer_states(session, topic, index, marker.producer_id):
                 if "current_txn_start_offset" not in producer:
                     continue
                 if producer["producer_epoch"] != marker.producer_epoch:
@@ -164,7 +166,7 @@ class TransactionToolHandlers:
                     rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort
                 )
         except RaftmqError as error:
-            return topic_code(error)
+            return topic_error_code(error)
         return ErrorCode.NONE
 
 
@@ -193,7 +195,9 @@ async def _abort_through_coordinator(
     return None
 
 
-async def _producers(session: KafkaSession, topic: str, index: int, only: int = 0) -> AsyncIterator[dict[str, Any]]:
+async def _list_producer_states(
+    session: KafkaSession, topic: str, index: int, only: int = 0
+) -> AsyncIterator[dict[str, Any]]:
     """Yield the producer states of a partition, or only that of one producer. This can raise RaftmqError."""
     query = broker_pb2.DescribeProducersRequest(topic=topic, partitions=[index], producer_id=only, page_size=PAGE)
     while True:

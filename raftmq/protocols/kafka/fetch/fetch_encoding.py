@@ -10,11 +10,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
+from raftmq.core.records.batch import FLAG_CONTROL, decode_record_set
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.node.scheduling.memory_budget import Reservation
-from raftmq.node.scheduling.scheduler import collect_wait_s, must_pause, pause
+from raftmq.node.scheduling.scheduler import collect_wait_s, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
 
 WORK_AT_ONCE = 1_000
@@ -26,34 +26,36 @@ WAIT_MAX_S = 0.1
 Pieces = tuple[bytes, ...]
 
 
-class Readout(NamedTuple):
+class EncodedPartitionRead(NamedTuple):
     """The result of reading a partition, with the bytes to send for each of its batches."""
 
     fetched: FetchResult
     encoded: list[Pieces]
 
 
-class Encoder:
+class InlineBatchEncoder:
     """Encodes batches without yielding, until it has done `WORK_AT_ONCE`."""
 
-    __slots__ = ("_work_left",)
+    __slots__ = ("_work_budget_left",)
 
     def __init__(self) -> None:
-        self._work_left = WORK_AT_ONCE
+        self._work_budget_left = WORK_AT_ONCE
 
-    def encode(self, fetched: FetchResult, *, by_log: bool) -> Readout | None:
+    def encode(self, fetched: FetchResult, *, by_log: bool) -> EncodedPartitionRead | None:
         """Return the encoded batches, or None if they take too much work. Raises CorruptBatch."""
-        if len(fetched.batches) > self._work_left:
+        if len(fetched.batches) > self._work_budget_left:
             return None
-        batches = list(_with_headers(fetched.batches))
+        batches = list(_with_batch_headers(fetched.batches))
         work = sum(_conversion_cost(header, by_log) for _, header in batches)
-        if work > self._work_left:
+        if work > self._work_budget_left:
             return None
-        self._work_left -= work
-        return Readout(fetched, [_encode(row, header, by_log) for row, header in batches])
+        self._work_budget_left -= work
+        return EncodedPartitionRead(fetched, [_encode_batch(row, header, by_log) for row, header in batches])
 
 
-async def encode_paced(fetched: FetchResult, max_bytes: int, memory: Reservation, *, by_log: bool) -> Readout:
+async def encode_paced(
+    fetched: FetchResult, max_bytes: int, memory: Reservation, *, by_log: bool
+) -> EncodedPartitionRead:
     """Encode at least one batch, and more while time and memory allow, up to about `max_bytes`. `by_log` stamps the
     records with LogAppendTime. `memory` is left with the size of the result. Raises CorruptBatch.
     """
@@ -62,12 +64,12 @@ async def encode_paced(fetched: FetchResult, max_bytes: int, memory: Reservation
     converted = 0
     waited_s = 0.0
     memory.resize(stored)
-    for row, header in _with_headers(fetched.batches):
-        if must_pause():
+    for row, header in _with_batch_headers(fetched.batches):
+        if is_budget_exhausted():
             await pause()
             waited_s += collect_wait_s()
         if header.codec == types_pb2.CODEC_KAFKA and not by_log:
-            encoded.append(_encode(row, header, by_log))
+            encoded.append(_encode_batch(row, header, by_log))
             continue
         size = stored + converted + header.raw_size
         if not encoded:
@@ -75,14 +77,14 @@ async def encode_paced(fetched: FetchResult, max_bytes: int, memory: Reservation
         elif converted >= max_bytes or waited_s > WAIT_MAX_S or not memory.try_resize(size):
             fetched = replace(fetched, batches=fetched.batches[: len(encoded)], next_offset=row.base_offset)
             break
-        encoded.append(_encode(row, header, by_log))
+        encoded.append(_encode_batch(row, header, by_log))
         converted += sum(map(len, encoded[-1]))
     sent = sum(len(piece) for pieces in encoded for piece in pieces)
     memory.resize(sent + (stored if converted else 0))
-    return Readout(fetched, encoded)
+    return EncodedPartitionRead(fetched, encoded)
 
 
-def _with_headers(rows: Sequence[BatchRow]) -> Iterator[tuple[BatchRow, types_pb2.BatchHeader]]:
+def _with_batch_headers(rows: Sequence[BatchRow]) -> Iterator[tuple[BatchRow, types_pb2.BatchHeader]]:
     return ((row, types_pb2.BatchHeader.FromString(row.header)) for row in rows)
 
 
@@ -92,14 +94,14 @@ def _conversion_cost(header: types_pb2.BatchHeader, by_log: bool) -> int:
     return 1 + header.raw_size // (16 * 1024) if by_log else 1  # a copy and a checksum
 
 
-def _encode(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Pieces:
+def _encode_batch(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Pieces:
     record_set = None
     if header.codec != types_pb2.CODEC_KAFKA:
-        record_set, _ = open_record_set(header, row.payload)
+        record_set, _ = decode_record_set(header, row.payload)
         if header.flags & FLAG_CONTROL:  # a gap of a mirrored topic, since markers are in Kafka's format
-            return (kafka_batch.write_gap(row.base_offset + record_set.records[0].offset_delta + 1, row.term),)
+            return (kafka_batch.encode_gap_batch(row.base_offset + record_set.records[0].offset_delta + 1, row.term),)
     elif not by_log:
-        return kafka_batch.write_prefix(row.base_offset, row.term, row.payload, header.crc32c), row.payload
+        return kafka_batch.encode_batch_prefix(row.base_offset, row.term, row.payload, header.crc32c), row.payload
     stored = types_pb2.StoredBatch(
         base_offset=row.base_offset,
         leader_epoch=row.term,
@@ -107,4 +109,4 @@ def _encode(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Piece
         header=header,
         records=row.payload if record_set is None else b"",
     )
-    return kafka_batch.write_batch(stored, record_set, by_log=by_log)
+    return kafka_batch.encode_stored_batch(stored, record_set, by_log=by_log)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from raftmq.common.ids import GroupId, Offset
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.memory_budget import Reservation
-from raftmq.protocols.kafka.fetch.fetch_encoding import Readout
+from raftmq.protocols.kafka.fetch.fetch_encoding import EncodedPartitionRead
 
 READS_MAX = 64
 BYTES_MAX = 32 * 1024 * 1024
@@ -38,7 +38,7 @@ class Read:
 
     __slots__ = ("began_s", "expiry", "is_slow", "max_bytes", "memory", "notify", "task")
 
-    def __init__(self, task: asyncio.Task[Readout], max_bytes: int, memory: Reservation) -> None:
+    def __init__(self, task: asyncio.Task[EncodedPartitionRead], max_bytes: int, memory: Reservation) -> None:
         self.task = task
         self.memory = memory
         self.max_bytes = max_bytes
@@ -67,14 +67,16 @@ class BackgroundReads:
             return False
         return memory.try_resize(max_bytes) or not self._reads
 
-    def start(self, key: ReadKey, work: Coroutine[Any, Any, Readout], max_bytes: int, memory: Reservation) -> Read:
+    def start(
+        self, key: ReadKey, work: Coroutine[Any, Any, EncodedPartitionRead], max_bytes: int, memory: Reservation
+    ) -> Read:
         read = Read(asyncio.create_task(work, name="kafka-read"), max_bytes, memory)
         read.task.add_done_callback(partial(self._on_read_done, key, read))
         self._reads[key] = read
         self._bytes += max_bytes
         return read
 
-    def _on_read_done(self, key: ReadKey, read: Read, task: asyncio.Task[Readout]) -> None:
+    def _on_read_done(self, key: ReadKey, read: Read, task: asyncio.Task[EncodedPartitionRead]) -> None:
         if task.cancelled() or task.exception() is not None or self.get(key) is not read:
             read.memory.release()
         if self.get(key) is not read:
@@ -93,10 +95,10 @@ class BackgroundReads:
         if read.expiry is not None:
             read.expiry.cancel()
 
-    def keep_only(self, positions: Collection[tuple[GroupId, int]]) -> None:
+    def keep_only_at_offsets(self, positions: Collection[tuple[GroupId, int]]) -> None:
         """Drop the reads that begin at none of these offsets."""
         for key in [key for key in self._reads if (key.group, key.offset) not in positions]:
             self.drop(key)
 
     def close(self) -> None:
-        self.keep_only(())
+        self.keep_only_at_offsets(())

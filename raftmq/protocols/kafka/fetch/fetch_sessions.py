@@ -89,7 +89,7 @@ def update(partitions: Partitions, request: request_types.Fetch) -> int:
     return added
 
 
-def _forget(partitions: Partitions, request: request_types.Fetch) -> int:
+def _remove_forgotten_partitions(partitions: Partitions, request: request_types.Fetch) -> int:
     """Remove the partitions that `request` forgets, and return their estimated bytes."""
     removed = 0
     for topic in request.forgotten_topics_data or ():
@@ -101,12 +101,12 @@ def _forget(partitions: Partitions, request: request_types.Fetch) -> int:
 
 
 class FetchSession:
-    __slots__ = ("_cache", "bytes", "created_s", "epoch", "id", "partitions", "principal", "used_s")
+    __slots__ = ("_owning_cache", "bytes", "created_s", "epoch", "id", "partitions", "principal", "used_s")
 
     def __init__(
         self, cache: FetchSessions, session_id: int, principal: str, partitions: Partitions, now_s: float
     ) -> None:
-        self._cache = cache
+        self._owning_cache = cache
         self.id = session_id
         self.principal = principal
         self.partitions = partitions
@@ -117,7 +117,7 @@ class FetchSession:
 
     def close(self) -> None:
         """Remove the session from its cache. This is idempotent."""
-        self._cache.remove(self)
+        self._owning_cache.remove(self)
 
 
 class FetchSessions:
@@ -136,13 +136,13 @@ class FetchSessions:
     def open(self, principal: str, partitions: Partitions, size: int, now_s: float) -> FetchSession | None:
         """Return a new session for `partitions`, which take `size` bytes, or None if the cache has no room for it."""
         size += SESSION_BYTES
-        if not self._make_room(1, size, len(partitions), now_s):
+        if not self._evict_to_make_room(1, size, len(partitions), now_s):
             return None
         self._last_id = self._last_id % INT32_MAX + 1
         while self._last_id in self._sessions:
             self._last_id = self._last_id % INT32_MAX + 1
         session = self._sessions[self._last_id] = FetchSession(self, self._last_id, principal, partitions, now_s)
-        self._resize(session, size)
+        self._adjust_session_bytes(session, size)
         return session
 
     def resume(self, session: FetchSession, principal: str, request: request_types.Fetch, now_s: float) -> ErrorCode:
@@ -158,11 +158,11 @@ class FetchSessions:
         session.used_s = now_s
         self._sessions.move_to_end(session.id)
         if request.topics or request.forgotten_topics_data:
-            growth = update(session.partitions, request) - _forget(session.partitions, request)
-            if growth > 0 and not self._make_room(0, growth, len(session.partitions), now_s):
+            growth = update(session.partitions, request) - _remove_forgotten_partitions(session.partitions, request)
+            if growth > 0 and not self._evict_to_make_room(0, growth, len(session.partitions), now_s):
                 self.remove(session)
                 return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
-            self._resize(session, growth)
+            self._adjust_session_bytes(session, growth)
             if not session.partitions:
                 self.remove(session)
         return ErrorCode.NONE
@@ -170,10 +170,10 @@ class FetchSessions:
     def remove(self, session: FetchSession) -> None:
         if self._sessions.get(session.id) is session:
             del self._sessions[session.id]
-            self._resize(session, -session.bytes)
+            self._adjust_session_bytes(session, -session.bytes)
             session.partitions = {}  # its connection may still refer to it
 
-    def _resize(self, session: FetchSession, growth: int) -> None:
+    def _adjust_session_bytes(self, session: FetchSession, growth: int) -> None:
         session.bytes += growth
         self.bytes += growth
         if growth > 0:
@@ -181,7 +181,7 @@ class FetchSessions:
         else:
             self._budget.release(-growth, Purpose.SESSIONS)
 
-    def _make_room(self, slots: int, size: int, partitions: int, now_s: float) -> bool:
+    def _evict_to_make_room(self, slots: int, size: int, partitions: int, now_s: float) -> bool:
         """Evict sessions in favour of one with this many partitions, if that frees enough. Return whether it fits."""
         budget = self._budget
         bytes_max = min(BYTES_MAX, budget.allowed_bytes // BUDGET_SHARE)

@@ -33,8 +33,8 @@ from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import FetchResult, Visibility
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
-from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
-from raftmq.protocols.kafka.fetch.fetch_encoding import Encoder, Readout, encode_paced
+from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
+from raftmq.protocols.kafka.fetch.fetch_encoding import EncodedPartitionRead, InlineBatchEncoder, encode_paced
 from raftmq.protocols.kafka.fetch.fetch_reads import SLOW_S, Read, ReadKey
 from raftmq.protocols.kafka.fetch.fetch_sessions import (
     FINAL_EPOCH,
@@ -76,12 +76,12 @@ class FetchHandler:
         self.sessions = FetchSessions(view.local_partitions.budget)
 
     async def fetch(self, request: request_types.Fetch, _version: int, session: KafkaSession) -> Response:
-        if is_metered := session.is_metered:
+        if is_metered := session.is_subject_to_quota:
             await session.charge_request(_FETCH, 0)
         now_s = asyncio.get_running_loop().time()
         cached = session.fetch_session
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
-            partitions, cached = self._begin_full(request, session, now_s)
+            partitions, cached = self._begin_full_fetch(request, session, now_s)
         elif cached is None:
             return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
         elif code := self.sessions.resume(cached, session.caller.name, request, now_s):
@@ -94,7 +94,7 @@ class FetchHandler:
             await session.charge_response(_FETCH, fetch.size)
         return {"session_id": 0 if cached is None else cached.id, "responses": responses}
 
-    def _begin_full(
+    def _begin_full_fetch(
         self, request: request_types.Fetch, session: KafkaSession, now_s: float
     ) -> tuple[Partitions, FetchSession | None]:
         """Return the partitions of a full fetch, and its new fetch session if it gets one."""
@@ -110,7 +110,7 @@ class FetchHandler:
         return partitions, session.fetch_session
 
 
-class _Records:
+class _PartitionRecords:
     """The records of one partition in a response."""
 
     __slots__ = ("aborted", "next_offset", "pieces", "rows", "size")
@@ -124,7 +124,7 @@ class _Records:
         """The first offset and producer id of each aborted transaction. A duplicate would make clients skip later
         records."""
 
-    def add(self, readout: Readout, max_bytes: int, left: int) -> None:
+    def add(self, readout: EncodedPartitionRead, max_bytes: int, left: int) -> None:
         """Add the first batch of `readout`, and the following ones while they fit in `max_bytes` as stored, and in the
         `left` bytes of the response as encoded."""
         fetched = readout.fetched
@@ -140,7 +140,7 @@ class _Records:
             pieces += readout.encoded[number]
             self.rows.append(row)
         if not fetched.batches and next_offset > self.next_offset:
-            pieces.append(kafka_batch.write_gap(next_offset, fetched.bounds.term))
+            pieces.append(kafka_batch.encode_gap_batch(next_offset, fetched.bounds.term))
         self.size += sum(map(len, pieces[begin:]))
         self.next_offset = next_offset
         for transaction in fetched.aborted:
@@ -162,41 +162,41 @@ class _Fetch:
         self.size = 0
         """The bytes of records in the response."""
         self._view = view
-        self._local = view.local_partitions
+        self._local_partitions = view.local_partitions
         self._session = session
         self._partitions = partitions
-        self._is_committed = request.isolation_level == READ_COMMITTED
-        self._sight = Visibility.DECIDED if self._is_committed else Visibility.ALL
-        self._memory = Reservation(self._local.budget, Purpose.RESPONSES)
+        self._is_read_committed = request.isolation_level == READ_COMMITTED
+        self._visibility = Visibility.DECIDED if self._is_read_committed else Visibility.ALL
+        self._memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
         self._max_bytes = self._memory.affordable_bytes(min(max(request.max_bytes, 1), MAX_BYTES_MAX))
         self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
         self._began_s = now_s
-        self._wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
+        self._max_wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
         self._topics: dict[str, TopicRecord | RaftmqError] = {}
-        self._records: dict[FetchPartition, _Records] = {}
-        self._encoder: Encoder | None = None
-        self._is_due = False
+        self._records: dict[FetchPartition, _PartitionRecords] = {}
+        self._encoder: InlineBatchEncoder | None = None
+        self._must_respond_now = False
         """Whether there is an error to report, or more records than the response can hold."""
-        self._idle: list[FetchPartition] = []
+        self._idle_partitions: list[FetchPartition] = []
         """The partitions that have nothing new, and are not watched yet."""
         self._watches: dict[FetchPartition, int] = {}
-        self._reading: dict[FetchPartition, Read] = {}
-        self._expected: dict[FetchPartition, int] = {}
+        self._running_reads: dict[FetchPartition, Read] = {}
+        self._awaited_read_bytes: dict[FetchPartition, int] = {}
         """The running reads that the response waits for, each with the bytes that it may return."""
-        self._has_grace = True
+        self._waits_for_new_reads = True
         """Whether the response still waits for the reads that it starts."""
-        self._queued: list[FetchPartition] = []
+        self._partitions_waiting_to_read: list[FetchPartition] = []
         """The partitions whose reads can start only when others have finished."""
         self._changed: list[FetchPartition] = []
         self._wakeup: asyncio.Future[None] | None = None
-        self._timer_s: float | None = None
-        self._is_over = False
+        self._timer_deadline_s: float | None = None
+        self._has_timed_out = False
 
     async def run(self, timers: SharedTimers) -> list[Response]:
         """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
         session = self._session
         image = self._view.image
-        readable = self._resolve()
+        readable = self._resolve_readable_partitions()
         topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
         readers = session.calls.readers
         activity = session.activity
@@ -205,25 +205,27 @@ class _Fetch:
             readers.note_reader_joined(name)
         try:
             if session.reads:
-                session.reads.keep_only({(partition.group, partition.fetch_offset) for partition in readable})
+                session.reads.keep_only_at_offsets(
+                    {(partition.group, partition.fetch_offset) for partition in readable}
+                )
             for partition in readable:
-                self._check_partition(partition)
+                self._read_if_new_records(partition)
             if activity is not None:
                 activity.begin_fetch([partition.source for partition in readable if not partition.error])
             if (deadline := self._deadline()) is not None:
                 await self._wait(deadline, timers)
                 if self._view.image is not image:
-                    self._check_topics()
+                    self._recheck_topic_access()
                 for partition in readable:
-                    partition.offsets = self._local.offsets(partition.group) or partition.offsets
+                    partition.offsets = self._local_partitions.offsets(partition.group) or partition.offsets
             for partition, records in self._records.items():
-                self._local.traffic.read(partition.group, records.rows)
+                self._local_partitions.traffic.read(partition.group, records.rows)
                 delivered += sum(row.count for row in records.rows)
             session.counts.add(_FETCH.path, "OK")
-            return self._responses()
+            return self._build_topic_responses()
         finally:
             self._memory.release()
-            for read in self._reading.values():
+            for read in self._running_reads.values():
                 read.notify = None
             for name in topics:
                 readers.note_reader_left(name)
@@ -232,7 +234,7 @@ class _Fetch:
 
     # -- topics and errors -------------------------------------------------------------------------------------------
 
-    def _resolve(self) -> list[FetchPartition]:
+    def _resolve_readable_partitions(self) -> list[FetchPartition]:
         """Return the partitions that exist and that the client may read. The others get their errors."""
         readable = []
         topics = self._topics
@@ -242,23 +244,23 @@ class _Fetch:
             if (topic := topics.get(partition.topic)) is None:
                 topic = topics[partition.topic] = self._find_topic(partition.topic)
             if isinstance(topic, RaftmqError):
-                self._fail(partition, topic)
+                self._fail_partition(partition, topic)
             elif 0 <= partition.index < len(topic.partitions):
                 partition.group = topic.partitions[partition.index].group
                 readable.append(partition)
             else:
-                self._fail(partition, UnknownPartition(f"the topic has no partition {partition.index}"))
+                self._fail_partition(partition, UnknownPartition(f"the topic has no partition {partition.index}"))
         return readable
 
     def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
         try:
-            if self._session.calls.checks_callers:
+            if self._session.calls.has_access_checks:
                 self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
             return self._view.topic(name, topic_id=topic_id)
         except RaftmqError as error:
             return error.with_traceback(None)
 
-    def _check_topics(self) -> None:
+    def _recheck_topic_access(self) -> None:
         """Fail the partitions of topics that were deleted during the wait, or that the client may no longer read."""
         for name, topic in self._topics.items():
             if isinstance(topic, TopicRecord):
@@ -267,10 +269,10 @@ class _Fetch:
             if isinstance(error := self._topics[partition.topic], RaftmqError):
                 if (records := self._records.pop(partition, None)) is not None:
                     self.size -= records.size
-                self._fail(partition, error)
+                self._fail_partition(partition, error)
 
-    def _fail(self, partition: FetchPartition, error: RaftmqError) -> None:
-        self._is_due = True
+    def _fail_partition(self, partition: FetchPartition, error: RaftmqError) -> None:
+        self._must_respond_now = True
         if partition not in self._records:  # otherwise the next request reports it
             if not partition.error:
                 self._session.counts.add(_FETCH.path, error.reason)
@@ -278,22 +280,22 @@ class _Fetch:
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    def _check_partition(self, partition: FetchPartition) -> None:
+    def _read_if_new_records(self, partition: FetchPartition) -> None:
         """Compare a partition's offsets with the client's position, and read what is new."""
         records = self._records.get(partition)
         offset = Offset(partition.fetch_offset) if records is None else records.next_offset
-        offsets = self._local.offsets(partition.group)
+        offsets = self._local_partitions.offsets(partition.group)
         if offsets is None:
             if self._view.replicas.leads(partition.group) and offset >= 0:
                 self._read(partition, offset, is_in_log=False)  # which waits until the new leader can serve
             else:
-                self._fail(partition, NotLeader("this node does not lead the partition"))
+                self._fail_partition(partition, NotLeader("this node does not lead the partition"))
             return
         start, stable, end = partition.offsets = offsets
         if offset < start:
-            self._fail(partition, OffsetOutOfRange(f"offset {offset} is before the log's start, {start}"))
-        elif (stable if self._is_committed else end) <= offset <= end:
-            self._idle.append(partition)
+            self._fail_partition(partition, OffsetOutOfRange(f"offset {offset} is before the log's start, {start}"))
+        elif (stable if self._is_read_committed else end) <= offset <= end:
+            self._idle_partitions.append(partition)
         else:  # past the end, the read has a quorum confirm this leader before it reports the error
             self._read(partition, offset, is_in_log=offset < end)
 
@@ -302,70 +304,72 @@ class _Fetch:
         left = self._max_bytes - self.size
         room = min(partition.max_bytes - (0 if records is None else records.size), left)
         if is_in_log and (left <= 0 or (records is not None and room <= 0)):
-            self._is_due = True
+            self._must_respond_now = True
             return
         room = max(room, 1)
         reads = self._session.reads
-        key = ReadKey(partition.group, offset, self._sight, is_in_log)
+        key = ReadKey(partition.group, offset, self._visibility, is_in_log)
         try:
             if (read := reads.get(key)) is None:
                 readout = self._start_read(partition, key, room)
             elif read.task.done():
-                if read.task.exception() is None and not self._admit(read.task.result()):
+                if read.task.exception() is None and not self._try_admit_first_batch(read.task.result()):
                     return  # the next request collects it
                 reads.drop(key)
                 partition.is_slow = read.is_slow
                 readout = read.task.result()
             else:
-                self._await_read(partition, read)
+                self._track_running_read(partition, read)
                 return
         except RaftmqError as error:
-            self._fail(partition, error)
+            self._fail_partition(partition, error)
             return
-        if readout is not None and self._admit(readout):
-            self._take(partition, readout, offset, room)
+        if readout is not None and self._try_admit_first_batch(readout):
+            self._add_to_response(partition, readout, offset, room)
 
-    def _admit(self, readout: Readout) -> bool:
+    def _try_admit_first_batch(self, readout: EncodedPartitionRead) -> bool:
         """Return whether the first batch of `readout` may join the response. If not, the response counts as full.
 
         Only the first batch of a whole response may exceed its limit (KIP-74).
         """
         if self.size and readout.encoded and self.size + sum(map(len, readout.encoded[0])) > self._max_bytes:
             self._max_bytes = self.size
-            self._is_due = True
+            self._must_respond_now = True
             return False
         return True
 
-    def _start_read(self, partition: FetchPartition, key: ReadKey, room: int) -> Readout | None:
+    def _start_read(self, partition: FetchPartition, key: ReadKey, room: int) -> EncodedPartitionRead | None:
         """Return the records if they are at hand. Otherwise start to read them, or queue the partition."""
         topic = self._topics[partition.topic]
         assert isinstance(topic, TopicRecord)
-        by_log = has_time_of_append(topic.settings.kafka_settings)
-        cached = self._local.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
+        by_log = uses_log_append_time(topic.settings.kafka_settings)
+        cached = self._local_partitions.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
         if cached is not None and not self._memory.fits(self.size + sum(len(row.payload) for row in cached.batches)):
             cached = None  # the read waits for memory
         if cached is not None:
-            self._encoder = self._encoder or Encoder()
+            self._encoder = self._encoder or InlineBatchEncoder()
             if (readout := self._encoder.encode(cached, by_log=by_log)) is not None:
                 return readout
         reads = self._session.reads
-        memory = Reservation(self._local.budget, Purpose.RESPONSES)
-        is_promised = self._expected and self.size + sum(self._expected.values()) >= self._max_bytes
+        memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
+        is_promised = self._awaited_read_bytes and self.size + sum(self._awaited_read_bytes.values()) >= self._max_bytes
         if is_promised or not reads.admit(room, memory):
-            self._queued.append(partition)
+            self._partitions_waiting_to_read.append(partition)
             return None
-        if self._has_grace and not partition.is_slow:
-            self._expected[partition] = room
-        work = _read_in_background(self._local, key, room, cached, by_log, memory)
-        self._await_read(partition, reads.start(key, work, room, memory))
+        if self._waits_for_new_reads and not partition.is_slow:
+            self._awaited_read_bytes[partition] = room
+        work = _read_in_background(self._local_partitions, key, room, cached, by_log, memory)
+        self._track_running_read(partition, reads.start(key, work, room, memory))
         return None
 
-    def _await_read(self, partition: FetchPartition, read: Read) -> None:
-        read.notify = partial(self._note_change, partition)
-        self._reading[partition] = read
+    def _track_running_read(self, partition: FetchPartition, read: Read) -> None:
+        read.notify = partial(self._on_partition_changed, partition)
+        self._running_reads[partition] = read
 
-    def _take(self, partition: FetchPartition, readout: Readout, offset: Offset, room: int) -> None:
-        records = self._records.get(partition) or _Records(offset)
+    def _add_to_response(
+        self, partition: FetchPartition, readout: EncodedPartitionRead, offset: Offset, room: int
+    ) -> None:
+        records = self._records.get(partition) or _PartitionRecords(offset)
         left = self._max_bytes - self.size
         self.size -= records.size
         records.add(readout, room, left)
@@ -374,98 +378,104 @@ class _Fetch:
         if records.size:
             self._records[partition] = records
         bounds = readout.fetched.bounds
-        if records.next_offset < (bounds.last_stable_offset if self._is_committed else bounds.high_watermark):
-            self._is_due = True
+        if records.next_offset < (bounds.last_stable_offset if self._is_read_committed else bounds.high_watermark):
+            self._must_respond_now = True
         elif self.size < self._min_bytes:
-            self._check_partition(partition)
+            self._read_if_new_records(partition)
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     def _deadline(self) -> float | None:
         """Return the time at which to respond if nothing changes, or None to respond now."""
-        if self._expected and self.size < self._max_bytes:
-            return self._began_s + min(max(self._wait_s, GRACE_S[0]), GRACE_S[1])
-        if self._is_due or self.size >= self._min_bytes or (self._queued and not self._reading):
+        if self._awaited_read_bytes and self.size < self._max_bytes:
+            return self._began_s + min(max(self._max_wait_s, GRACE_S[0]), GRACE_S[1])
+        if (
+            self._must_respond_now
+            or self.size >= self._min_bytes
+            or (self._partitions_waiting_to_read and not self._running_reads)
+        ):
             return None
-        if self._reading and not self.size and self._wait_s < READ_WAIT_S:
+        if self._running_reads and not self.size and self._max_wait_s < READ_WAIT_S:
             return self._began_s + READ_WAIT_S
-        if not self._wait_s:
+        if not self._max_wait_s:
             return None
-        step_s = self._wait_s / WAIT_STEPS
-        return ceil((self._began_s + self._wait_s) / step_s) * step_s
+        step_s = self._max_wait_s / WAIT_STEPS
+        return ceil((self._began_s + self._max_wait_s) / step_s) * step_s
 
     async def _wait(self, deadline: float, timers: SharedTimers) -> None:
         loop = asyncio.get_running_loop()
         authorizer = self._session.calls.authorizer
         if authorizer is not None:
-            authorizer.on_rules_changed[self._on_rules_changed] = None
+            authorizer.on_rules_changed[self._on_acls_changed] = None
         try:
             while True:
-                if deadline != self._timer_s:
+                if deadline != self._timer_deadline_s:
                     self._stop_timer(timers)
-                    self._timer_s = deadline
+                    self._timer_deadline_s = deadline
                     timers.add(deadline, self._time_out)
-                self._watch_idle()
+                self._watch_idle_partitions()
                 self._wakeup = loop.create_future()
                 await self._wakeup
-                if self._changed or self._queued:
+                if self._changed or self._partitions_waiting_to_read:
                     self._check_changed_partitions()
-                if self._is_over or (until := self._deadline()) is None:
+                if self._has_timed_out or (until := self._deadline()) is None:
                     return
                 deadline = until
         finally:
             self._stop_timer(timers)
             if authorizer is not None:
-                del authorizer.on_rules_changed[self._on_rules_changed]
+                del authorizer.on_rules_changed[self._on_acls_changed]
             for partition, number in self._watches.items():
-                self._local.unwatch(partition.group, number)
+                self._local_partitions.unwatch_offset(partition.group, number)
 
     def _stop_timer(self, timers: SharedTimers) -> None:
-        if self._timer_s is not None:
-            timers.discard(self._timer_s, self._time_out)
+        if self._timer_deadline_s is not None:
+            timers.discard(self._timer_deadline_s, self._time_out)
 
-    def _watch_idle(self) -> None:
-        for partition in self._idle:
+    def _watch_idle_partitions(self) -> None:
+        for partition in self._idle_partitions:
             records = self._records.get(partition)
             offset = Offset(partition.fetch_offset) if records is None else records.next_offset
-            changed = partial(self._note_change, partition)
-            self._watches[partition] = self._local.watch(partition.group, offset, self._sight, changed)
-        self._idle.clear()
+            changed = partial(self._on_partition_changed, partition)
+            self._watches[partition] = self._local_partitions.watch(partition.group, offset, self._visibility, changed)
+        self._idle_partitions.clear()
 
     def _check_changed_partitions(self) -> None:
         changed = self._changed
         self._changed = []
         for partition in changed:
             self._watches.pop(partition, None)
-            self._expected.pop(partition, None)
-            if (read := self._reading.pop(partition, None)) is not None:
+            self._awaited_read_bytes.pop(partition, None)
+            if (read := self._running_reads.pop(partition, None)) is not None:
                 read.notify = None
             if not partition.error:
-                self._check_partition(partition)
-        queued = self._queued
-        self._queued = []
+                self._read_if_new_records(partition)
+        queued = self._partitions_waiting_to_read
+        self._partitions_waiting_to_read = []
         for position, partition in enumerate(queued):
-            if self._queued:  # no more reads can start
-                self._queued += queued[position:]
+            if self._partitions_waiting_to_read:  # no more reads can start
+                self._partitions_waiting_to_read += queued[position:]
                 break
             if not partition.error:
-                self._check_partition(partition)
+                self._read_if_new_records(partition)
 
-    def _note_change(self, partition: FetchPartition, _is_leader: bool = True) -> None:
+    def _on_partition_changed(self, partition: FetchPartition, _is_leader: bool = True) -> None:
         self._changed.append(partition)
         self._wake()
 
-    def _on_rules_changed(self) -> None:
-        self._check_topics()
+    def _on_acls_changed(self) -> None:
+        self._recheck_topic_access()
         self._wake()
 
     def _time_out(self) -> None:
-        self._timer_s = None
-        if self._expected:  # these reads are slow, so they give up their space in the response to the queued ones
-            self._expected.clear()
-            self._has_grace = False
+        self._timer_deadline_s = None
+        if (
+            self._awaited_read_bytes
+        ):  # these reads are slow, so they give up their space in the response to the queued ones
+            self._awaited_read_bytes.clear()
+            self._waits_for_new_reads = False
         else:
-            self._is_over = True
+            self._has_timed_out = True
         self._wake()
 
     def _wake(self) -> None:
@@ -474,7 +484,7 @@ class _Fetch:
 
     # -- responding --------------------------------------------------------------------------------------------------
 
-    def _responses(self) -> list[Response]:
+    def _build_topic_responses(self) -> list[Response]:
         by_topic: dict[str, list[Response]] = {}
         for partition in self._partitions.values():
             offsets = None if partition.error else partition.offsets
@@ -490,7 +500,7 @@ class _Fetch:
                 response["log_start_offset"], response["last_stable_offset"], response["high_watermark"] = offsets
                 if records is not None:
                     response["records"] = records.pieces
-            if self._is_committed:
+            if self._is_read_committed:
                 aborted = () if records is None else sorted(records.aborted)
                 response["aborted_transactions"] = [
                     {"producer_id": producer_id, "first_offset": first} for first, producer_id in aborted
@@ -504,7 +514,7 @@ class _Fetch:
 
 async def _read_in_background(
     local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: FetchResult | None, by_log: bool, memory: Reservation
-) -> Readout:
+) -> EncodedPartitionRead:
     """Read a partition unless its batches are already `fetched`, and encode them. Raises RaftmqError."""
     if fetched is None:
         try:

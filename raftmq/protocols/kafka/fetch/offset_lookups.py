@@ -14,9 +14,14 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.protocols.client_context import CALL_MS
-from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append, timestamp_ahead_ms
+from raftmq.protocols.kafka.admin.topic_configs import max_timestamp_ahead_ms, uses_log_append_time
 from raftmq.protocols.kafka.each_partition import map_partitions
-from raftmq.protocols.kafka.fetch.timestamp_search import NewestRecords, TimeIndexes, first_since, last_batch
+from raftmq.protocols.kafka.fetch.timestamp_search import (
+    MaxTimestampFinder,
+    TimeIndexes,
+    find_first_record_since,
+    find_last_batch,
+)
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, fetch_error_code
 from raftmq.v1 import broker_pb2
@@ -36,8 +41,8 @@ class OffsetLookups:
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
-        self._newest = NewestRecords()
-        self._indexes = TimeIndexes()
+        self._max_timestamp_finder = MaxTimestampFinder()
+        self._time_indexes = TimeIndexes()
 
     async def list_offsets(self, request: request_types.ListOffsets, _version: int, session: KafkaSession) -> Response:
         is_committed = request.isolation_level == READ_COMMITTED
@@ -55,7 +60,7 @@ class OffsetLookups:
                     bounds.high_watermark = bounds.last_stable_offset
                 if at in (LATEST, EARLIEST):
                     return response | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
-                offset_and_time = await self._find(topic, bounds, at)
+                offset_and_time = await self._find_by_timestamp(topic, bounds, at)
             except RaftmqError as error:
                 return {"partition_index": index, "error_code": fetch_error_code(error)}
             if offset_and_time is None or offset_and_time[0] >= bounds.high_watermark:
@@ -64,7 +69,9 @@ class OffsetLookups:
 
         return {"topics": await map_partitions(request.topics, "partitions", lookup)}
 
-    async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
+    async def _find_by_timestamp(
+        self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int
+    ) -> tuple[Offset, int] | None:
         """Find a record by timestamp for ListOffsets, and return its offset and timestamp, or None if there is none.
 
         This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
@@ -72,7 +79,7 @@ class OffsetLookups:
         """
         topic_record = self._view.topic(topic)
         group = self._view.partition(topic_record, bounds.partition).group
-        by_log = has_time_of_append(topic_record.settings.kafka_settings)
+        by_log = uses_log_append_time(topic_record.settings.kafka_settings)
 
         async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
             return (
@@ -86,13 +93,15 @@ class OffsetLookups:
         try:
             async with asyncio.timeout(CALL_MS / 1000):
                 if at_ms == NEWEST and not by_log:
-                    return await self._newest.find(group, read, start, end)
+                    return await self._max_timestamp_finder.find(group, read, start, end)
                 if at_ms == NEWEST:
-                    last = await last_batch(read, start, end)
+                    last = await find_last_batch(read, start, end)
                     at_ms = 0 if last is None else last.wall_ms
-                index = self._indexes.of(group)
-                ahead_ms = timestamp_ahead_ms(topic_record.settings.kafka_settings)
-                return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
+                index = self._time_indexes.of(group)
+                ahead_ms = max_timestamp_ahead_ms(topic_record.settings.kafka_settings)
+                return await find_first_record_since(
+                    read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms
+                )
         except TimeoutError:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
 

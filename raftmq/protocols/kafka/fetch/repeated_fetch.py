@@ -14,7 +14,7 @@ KEPT_BYTES = 512
 _FETCH = APIS[ApiKey.FETCH]
 
 
-class RepeatedFetch:
+class LastFetchCache:
     """The last small Fetch request of a connection and the last small response, each in both forms."""
 
     __slots__ = ("_request", "_response")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_CONTROL, open_records
+from raftmq.core.records.batch import FLAG_CONTROL, decode_records_lazily
 from raftmq.errors import CorruptBatch
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
@@ -33,7 +33,7 @@ Read = Callable[[Offset, int], Awaitable[Sequence[BatchRow]]]
 returns at least one batch if any exists."""
 
 
-class _Span(NamedTuple):
+class _TimeIndexSpan(NamedTuple):
     """An entry of the timestamp index: no record in the offset range [`begin`, `end`) has a timestamp above
     `latest_ms`.
     """
@@ -54,10 +54,10 @@ class TimeIndex:
     """
 
     def __init__(self) -> None:
-        self._spans: list[_Span] = []
+        self._spans: list[_TimeIndexSpan] = []
         """Disjoint, and ordered by offset."""
 
-    def skip(self, offset: Offset, at_ms: int) -> Offset:
+    def first_candidate_offset(self, offset: Offset, at_ms: int) -> Offset:
         """Return the first offset from `offset` on at which a record may have a timestamp of `at_ms` or later."""
         for span in self._spans[max(bisect_right(self._spans, offset, key=_BEGIN) - 1, 0) :]:
             if span.begin > offset or (span.end > offset and span.latest_ms >= at_ms):
@@ -65,7 +65,7 @@ class TimeIndex:
             offset = max(offset, span.end)
         return offset
 
-    def add(self, span: _Span) -> None:
+    def add(self, span: _TimeIndexSpan) -> None:
         """Add a scanned offset range and its highest timestamp to the index, except for the parts that are already
         covered.
         """
@@ -80,9 +80,9 @@ class TimeIndex:
             spans.insert(at, span._replace(begin=begin, end=end))
             begin = end
         while len(spans) > SPANS_MAX:
-            self._shrink()
+            self._merge_or_drop_span()
 
-    def _shrink(self) -> None:
+    def _merge_or_drop_span(self) -> None:
         """Merge the two smallest adjacent offset ranges of the timestamp index, or else drop the last range."""
         spans = self._spans
         adjacent = (at for at in range(len(spans) - 1) if spans[at].end == spans[at + 1].begin)
@@ -92,7 +92,7 @@ class TimeIndex:
             return
         span, other = spans[at : at + 2]
         spans[at : at + 2] = [
-            _Span(span.begin, other.end, max(span.latest_ms, other.latest_ms), span.size + other.size)
+            _TimeIndexSpan(span.begin, other.end, max(span.latest_ms, other.latest_ms), span.size + other.size)
         ]
 
 
@@ -108,7 +108,7 @@ class TimeIndexes:
         return self._indexes.setdefault(partition, TimeIndex())
 
 
-async def first_since(
+async def find_first_record_since(
     read: Read,
     start: Offset,
     end: Offset,
@@ -125,18 +125,20 @@ async def first_since(
     """
     if by_log or index is None:
         index = TimeIndex()
-    low = await _first_candidate(read, start, end, at_ms if by_log else at_ms - ahead_ms, by_log)
-    while (low := index.skip(low, at_ms)) < end and (batches := await read(low, AT_ONCE_BYTES)):
-        latest = [_latest_ms(batch, by_log) for batch in batches]
-        index.add(_Span(low, batches[-1].next_offset, max(latest), sum(len(batch.payload) for batch in batches)))
+    low = await _find_scan_start_offset(read, start, end, at_ms if by_log else at_ms - ahead_ms, by_log)
+    while (low := index.first_candidate_offset(low, at_ms)) < end and (batches := await read(low, AT_ONCE_BYTES)):
+        latest = [_max_timestamp_ms(batch, by_log) for batch in batches]
+        index.add(
+            _TimeIndexSpan(low, batches[-1].next_offset, max(latest), sum(len(batch.payload) for batch in batches))
+        )
         for batch, latest_ms in zip(batches, latest, strict=True):
-            if latest_ms >= at_ms and (offset_and_time := _first_in(batch, low, at_ms, by_log)) is not None:
+            if latest_ms >= at_ms and (offset_and_time := _first_match_in_batch(batch, low, at_ms, by_log)) is not None:
                 return offset_and_time
         low = batches[-1].next_offset
     return None
 
 
-async def _first_candidate(read: Read, low: Offset, high: Offset, since_ms: int, by_log: bool) -> Offset:
+async def _find_scan_start_offset(read: Read, low: Offset, high: Offset, since_ms: int, by_log: bool) -> Offset:
     """Find by binary search the offset at which a timestamp scan should start. All records before it were appended
     before `since_ms`.
 
@@ -146,14 +148,17 @@ async def _first_candidate(read: Read, low: Offset, high: Offset, since_ms: int,
     while low < high:
         middle = Offset(low + (high - low) // 2)
         batch = next(iter(await read(middle, 1)), None)
-        if batch is not None and max(_latest_ms(batch, by_log=True), _latest_ms(batch, by_log)) < since_ms:
+        if (
+            batch is not None
+            and max(_max_timestamp_ms(batch, by_log=True), _max_timestamp_ms(batch, by_log)) < since_ms
+        ):
             low = batch.next_offset
         else:
             high = middle if batch is None else min(middle, batch.base_offset)
     return low
 
 
-async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
+async def find_last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
     """Return the batch with the last record in [`start`, `end`), or None if there is none.
 
     This takes one read, or a binary search if log compaction has removed the records at the end.
@@ -174,7 +179,7 @@ async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
 
 
 @dataclass(slots=True)
-class _Newest:
+class _MaxTimestampScan:
     """The progress of a search for a partition's highest timestamp: how far it has scanned, and the offset (`begin`)
     and timestamp of the best batch so far. `begin` is -1 if there is none.
     """
@@ -184,58 +189,63 @@ class _Newest:
     time_ms: int = kafka_batch.NO_TIMESTAMP - 1
 
 
-class NewestRecords:
+class MaxTimestampFinder:
     """Finds the record with the highest timestamp.
 
     It remembers how far it has scanned each partition, so the next call resumes there, even after a timeout.
     """
 
     def __init__(self) -> None:
-        self._by_group: dict[GroupId, _Newest] = {}
+        self._scans_by_partition: dict[GroupId, _MaxTimestampScan] = {}
 
     async def find(self, partition: GroupId, read: Read, start: Offset, end: Offset) -> tuple[Offset, int] | None:
         """Return the offset and timestamp of the first record with the highest timestamp in [`start`, `end`), or
         None."""
-        cached = self._by_group.get(partition)
+        cached = self._scans_by_partition.get(partition)
         if is_new := cached is None or cached.begin < start:  # the newest one is deleted, or may be
-            if len(self._by_group) >= PARTITIONS_MAX:
-                self._by_group.clear()
-            cached = self._by_group[partition] = _Newest(start)
+            if len(self._scans_by_partition) >= PARTITIONS_MAX:
+                self._scans_by_partition.clear()
+            cached = self._scans_by_partition[partition] = _MaxTimestampScan(start)
         while cached.scanned_until < end and (batches := await read(cached.scanned_until, AT_ONCE_BYTES)):
             for batch in batches:
-                if (time_ms := _latest_ms(batch)) > cached.time_ms:
+                if (time_ms := _max_timestamp_ms(batch)) > cached.time_ms:
                     cached.begin = max(batch.base_offset, start)
                     cached.time_ms = time_ms
                 cached.scanned_until = batch.next_offset
         if cached.begin < 0:
             return None
         times = [
-            offset_and_time for batch in await read(cached.begin, 1) for offset_and_time in _times_in(batch, start)
+            offset_and_time
+            for batch in await read(cached.begin, 1)
+            for offset_and_time in _offsets_and_timestamps(batch, start)
         ]
         newest = max(times, key=lambda offset_and_time: (offset_and_time[1], -offset_and_time[0]), default=None)
         if not is_new and (newest is None or newest[1] < cached.time_ms):  # replaced by a record with an earlier time
-            del self._by_group[partition]
+            del self._scans_by_partition[partition]
             return await self.find(partition, read, start, end)
         return newest
 
 
-def _latest_ms(batch: BatchRow, by_log: bool = False) -> int:
+def _max_timestamp_ms(batch: BatchRow, by_log: bool = False) -> int:
     if by_log:  # after compaction, a batch has the time of its first record, and the others are from the same second
         return batch.wall_ms - batch.wall_ms % 1000 + 999 if batch.span else batch.wall_ms
     header = types_pb2.BatchHeader.FromString(batch.header)
     if header.last_timestamp_ms and (header.codec == types_pb2.CODEC_KAFKA or header.count == 1):
         return header.last_timestamp_ms  # Kafka's header has the highest timestamp, and raftmq's has the last
-    return max((time_ms for _, time_ms in _times_in(batch, Offset(0))), default=kafka_batch.NO_TIMESTAMP)
+    return max((time_ms for _, time_ms in _offsets_and_timestamps(batch, Offset(0))), default=kafka_batch.NO_TIMESTAMP)
 
 
-def _first_in(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple[Offset, int] | None:
+def _first_match_in_batch(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple[Offset, int] | None:
     if by_log:
-        first = next(_times_in(batch, start), None) if batch.span else (max(batch.base_offset, start), 0)
+        first = next(_offsets_and_timestamps(batch, start), None) if batch.span else (max(batch.base_offset, start), 0)
         return None if first is None else (first[0], batch.wall_ms)
-    return next((offset_and_time for offset_and_time in _times_in(batch, start) if offset_and_time[1] >= at_ms), None)
+    return next(
+        (offset_and_time for offset_and_time in _offsets_and_timestamps(batch, start) if offset_and_time[1] >= at_ms),
+        None,
+    )
 
 
-def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
+def _offsets_and_timestamps(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
     """Yield the offset and timestamp of each record in the batch from offset `start` on. Yield nothing if the batch is
     corrupt or is only a placeholder for missing offsets.
     """
@@ -243,7 +253,7 @@ def _times_in(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
     if batch.span and header.flags & FLAG_CONTROL:
         return
     try:
-        records = open_records(header, batch.payload)
+        records = decode_records_lazily(header, batch.payload)
     except CorruptBatch:
         return
     for position, record in enumerate(records):

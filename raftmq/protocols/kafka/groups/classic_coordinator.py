@@ -18,16 +18,26 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL
-from raftmq.core.consumer_groups.commands import Leave, SetClassic
+from raftmq.core.consumer_groups.commands import Leave, SetClassicMembers
 from raftmq.core.consumer_groups.types import Member
 from raftmq.core.metadata.feature_gates import KAFKA
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import RaftmqError, UnknownMember
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.protocols.kafka.groups.classic_group import ClassicGroup, ClassicMember, State, from_log, to_log
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_member
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
+from raftmq.protocols.kafka.groups.classic_group import (
+    ClassicGroup,
+    ClassicMember,
+    State,
+    restore_group,
+    serialize_membership,
+)
+from raftmq.protocols.kafka.groups.group_coordinators import (
+    AuthorizedGroupName,
+    GroupCoordinators,
+    authorize_membership,
+)
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_error_code
 
 if TYPE_CHECKING:
     from raftmq.protocols.kafka.wire import request_types
@@ -43,15 +53,15 @@ RECHECK_S = 0.05
 """How often a timeout is checked again while it is extended."""
 
 
-class GroupHandlers:
+class ClassicGroupHandlers:
     """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
     def __init__(self, coordinators: GroupCoordinators) -> None:
         self._coordinators = coordinators
-        self._groups: dict[GroupName, ClassicGroup] = {}
-        self._timers: dict[GroupName, asyncio.TimerHandle] = {}
-        self._clearing = BackgroundTasks("clear-classic-group", log_bug)
-        self._paused: dict[tuple[GroupName, str], float] = {}
+        self._groups: dict[AuthorizedGroupName, ClassicGroup] = {}
+        self._timers: dict[AuthorizedGroupName, asyncio.TimerHandle] = {}
+        self._mark_empty_tasks = BackgroundTasks("clear-classic-group", log_task_failure)
+        self._stopped_static_members: dict[tuple[AuthorizedGroupName, str], float] = {}
         """The static KIP-848 members that have stopped, by group and member id, and when their sessions end."""
 
     def load_groups(self) -> None:
@@ -60,9 +70,11 @@ class GroupHandlers:
 
         Call this periodically.
         """
-        self._paused = {key: until for key, until in self._paused.items() if until > _loop_time()}
+        self._stopped_static_members = {
+            key: until for key, until in self._stopped_static_members.items() if until > _loop_time()
+        }
         for group in self._coordinators.local.led_groups():
-            name = GroupName(group.name)
+            name = AuthorizedGroupName(group.name)
             if group.classic is not None and name not in self._groups:
                 with suppress(GroupError):
                     self.group(name)
@@ -70,21 +82,21 @@ class GroupHandlers:
     def close(self) -> None:
         for timer in self._timers.values():
             timer.cancel()
-        self._clearing.cancel()
+        self._mark_empty_tasks.cancel()
 
-    def find_loaded_group(self, name: GroupName) -> ClassicGroup | None:
+    def find_loaded_group(self, name: AuthorizedGroupName) -> ClassicGroup | None:
         """Return the state of a classic consumer group, or None if this node is not its coordinator."""
         try:
             return self.group(name)
         except GroupError:
             return None
 
-    def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
+    def group(self, name: AuthorizedGroupName, *, joins: bool = False) -> ClassicGroup:
         """Return the state of a classic consumer group. Raise GroupError if this node is not its coordinator.
 
         With `joins`, keep it even if it is empty.
         """
-        assert isinstance(name, GroupName), "who asks is allowed to"
+        assert isinstance(name, AuthorizedGroupName), "who asks is allowed to"
         try:
             term = self._coordinators.term(name)
         except GroupError:
@@ -98,16 +110,16 @@ class GroupHandlers:
         group = (
             ClassicGroup()
             if logged_group is None or logged_group.classic is None
-            else from_log(logged_group.classic, _loop_time())
+            else restore_group(logged_group.classic, _loop_time())
         )
         group.term = term
         if joins or group.members:
             self._groups[name] = group
         if group.members:
-            self._watch(name)
+            self._schedule_timeout_check(name)
         return group
 
-    def forget(self, name: GroupName) -> None:
+    def forget(self, name: AuthorizedGroupName) -> None:
         """Unload a consumer group that was deleted or has moved to another coordinator. Its pending requests fail with
         NOT_COORDINATOR.
         """
@@ -116,7 +128,7 @@ class GroupHandlers:
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
 
-    def _watch(self, name: GroupName, not_before: float = 0.0) -> None:
+    def _schedule_timeout_check(self, name: AuthorizedGroupName, not_before: float = 0.0) -> None:
         """Set a timer for the next session or rebalance timeout of the consumer group."""
         if (timer := self._timers.pop(name, None)) is not None:
             timer.cancel()
@@ -124,16 +136,20 @@ class GroupHandlers:
         if group is None:
             return
         if (at := group.deadline()) is not None:
-            self._timers[name] = asyncio.get_running_loop().call_at(max(at, not_before), self._advance, name)
+            self._timers[name] = asyncio.get_running_loop().call_at(max(at, not_before), self._process_timeouts, name)
         elif not group.members:
-            self._clearing.spawn(self._clear(name, group))
+            self._mark_empty_tasks.spawn(self._persist_empty_group(name, group))
 
-    def _advance(self, name: GroupName) -> None:
+    def _process_timeouts(self, name: AuthorizedGroupName) -> None:
         self._groups[name].advance(_loop_time(), self._coordinators.extension_s)
-        self._watch(name, _loop_time() + RECHECK_S)
+        self._schedule_timeout_check(name, _loop_time() + RECHECK_S)
 
     def check_committer(
-        self, name: GroupName, request: request_types.OffsetCommit | request_types.TxnOffsetCommit, *, is_member: bool
+        self,
+        name: AuthorizedGroupName,
+        request: request_types.OffsetCommit | request_types.TxnOffsetCommit,
+        *,
+        is_member: bool,
     ) -> None:
         """Raise GroupError if the sender of an OffsetCommit may not commit now."""
         group = self.group(name)
@@ -146,7 +162,7 @@ class GroupHandlers:
         elif group.members:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
 
-    async def _clear(self, name: GroupName, group: ClassicGroup) -> None:
+    async def _persist_empty_group(self, name: AuthorizedGroupName, group: ClassicGroup) -> None:
         """Record in the coordinator's log that the consumer group is empty.
 
         If that fails, the next request reloads the members, and they expire again.
@@ -156,39 +172,39 @@ class GroupHandlers:
         if self._groups.get(name) is group and not group.members and group.deadline() is None:
             del self._groups[name]
 
-    async def _save(self, name: GroupName, group: ClassicGroup) -> None:
+    async def _save(self, name: AuthorizedGroupName, group: ClassicGroup) -> None:
         """Write a consumer group's membership to the coordinator's log if it has changed. This can raise
         RaftmqError.
         """
         if self._coordinators.image.cluster_version < KAFKA:
             return
-        members = to_log(group)
+        members = serialize_membership(group)
         logged_group = self._coordinators.find_group(name)
         if members != (None if logged_group is None else logged_group.classic):
-            await self._coordinators.change(name, SetClassic(members))
+            await self._coordinators.change(name, SetClassicMembers(members))
 
     # -- switching between the protocols -----------------------------------------------------------------------------
 
-    async def supersede(self, name: GroupName, instance_id: str) -> None:
+    async def supersede_static_member(self, name: AuthorizedGroupName, instance_id: str) -> None:
         """Remove the static member whose successor uses the KIP-848 protocol, if there is one. It has not left when it
         stopped, and its partitions would be idle until its session expires. This can raise GroupError and RaftmqError.
         """
         group = self.group(name)
-        if group.protocol_type == CONSUMER_PROTOCOL and group.supersede(instance_id, _loop_time()):
+        if group.protocol_type == CONSUMER_PROTOCOL and group.supersede_static_member(instance_id, _loop_time()):
             try:
                 if not group.members:
                     await self._save(name, group)
             finally:
-                self._watch(name)
+                self._schedule_timeout_check(name)
 
-    def note_pause(self, name: GroupName, member: Member) -> None:
+    def note_static_member_stopped(self, name: AuthorizedGroupName, member: Member) -> None:
         """Note that a static KIP-848 member has stopped, so that a classic successor does not wait for it."""
-        self._paused[name, member.member_id] = _loop_time() + member.session_timeout_ms / 1000
+        self._stopped_static_members[name, member.member_id] = _loop_time() + member.session_timeout_ms / 1000
 
-    async def _remove_predecessor(self, name: GroupName, instance_id: str) -> None:
+    async def _remove_static_predecessor(self, name: AuthorizedGroupName, instance_id: str) -> None:
         logged_group = self._coordinators.find_group(name)
         for member in [] if logged_group is None else list(logged_group.members.values()):
-            if member.instance_id == instance_id and (name, member.member_id) in self._paused:
+            if member.instance_id == instance_id and (name, member.member_id) in self._stopped_static_members:
                 with suppress(UnknownMember):
                     await self._coordinators.change(name, Leave(member.member_id))
 
@@ -198,19 +214,19 @@ class GroupHandlers:
         try:
             if request.session_timeout_ms not in SESSION_MS:
                 raise GroupError(ErrorCode.INVALID_SESSION_TIMEOUT)
-            name = authorized_member(request.group_id, session)
+            name = authorize_membership(request.group_id, session)
             if share_group(self._coordinators.image, name).exists and self._coordinators.find_group(name) is None:
                 raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         except (GroupError, RaftmqError) as error:
-            return {"error_code": coordinator_code(error), "member_id": request.member_id}
+            return {"error_code": coordinator_error_code(error), "member_id": request.member_id}
         return await self._join(name, request, version, session)
 
     async def _join(
-        self, name: GroupName, request: request_types.JoinGroup, version: int, session: KafkaSession
+        self, name: AuthorizedGroupName, request: request_types.JoinGroup, version: int, session: KafkaSession
     ) -> Response:
         member_id = request.member_id
         try:
-            await self._expect_no_other_protocol(name, request)
+            await self._require_no_other_protocol(name, request)
             group = self.group(name, joins=True)
             session_s = request.session_timeout_ms / 1000
             if not member_id:
@@ -231,14 +247,14 @@ class GroupHandlers:
                 user=session.quota_principal,
             )
             joining = group.join(member, request.protocol_type, _loop_time())
-            self._watch(name)
+            self._schedule_timeout_check(name)
             joined = await joining
-            self._watch(name)
+            self._schedule_timeout_check(name)
             if group.state is State.STABLE:  # a restarted member has replaced its previous instance
                 await self._save(name, group)
         except (GroupError, RaftmqError) as error:
-            self._watch(name)
-            return {"error_code": coordinator_code(error), "member_id": member_id}
+            self._schedule_timeout_check(name)
+            return {"error_code": coordinator_error_code(error), "member_id": member_id}
         return {
             "generation_id": joined.generation,
             "protocol_name": joined.protocol,
@@ -250,14 +266,14 @@ class GroupHandlers:
             ],
         }
 
-    async def _expect_no_other_protocol(self, name: GroupName, request: request_types.JoinGroup) -> None:
+    async def _require_no_other_protocol(self, name: AuthorizedGroupName, request: request_types.JoinGroup) -> None:
         """Raise GroupError while the group has KIP-848 or gRPC members, as both kinds would read every partition.
 
         A new consumer gets an error that it retries, so a rolling deployment can switch the group's protocol. A former
         member must first learn that it has lost its partitions.
         """
         if request.group_instance_id and request.protocol_type == CONSUMER_PROTOCOL:
-            await self._remove_predecessor(name, request.group_instance_id)
+            await self._remove_static_predecessor(name, request.group_instance_id)
         logged_group = self._coordinators.find_group(name)
         if logged_group is None or not logged_group.members:
             return
@@ -272,21 +288,21 @@ class GroupHandlers:
     async def sync_group(self, request: request_types.SyncGroup, _version: int, session: KafkaSession) -> Response:
         shares = {share.member_id: share.assignment for share in request.assignments or ()}
         try:
-            name = authorized_member(request.group_id, session)
+            name = authorize_membership(request.group_id, session)
             group = self.group(name)
             syncing = group.sync(
                 request.member_id, request.group_instance_id, request.generation_id, shares, _loop_time()
             )
             if group.state is State.STABLE and not syncing.done():
                 await self._store_assignment(name, group)
-            self._watch(name)
+            self._schedule_timeout_check(name)
             return {"assignment": await syncing}
         except (GroupError, RaftmqError) as error:
-            code = coordinator_code(error)
+            code = coordinator_error_code(error)
             is_new = code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS  # a new coordinator does not know this rebalance
             return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
 
-    async def _store_assignment(self, name: GroupName, group: ClassicGroup) -> None:
+    async def _store_assignment(self, name: AuthorizedGroupName, group: ClassicGroup) -> None:
         """Write the group's partition assignment to the coordinator's log, and then send it to the waiting members."""
         generation = group.generation
         try:
@@ -300,7 +316,7 @@ class GroupHandlers:
 
     async def heartbeat(self, request: request_types.Heartbeat, version: int, session: KafkaSession) -> Response:
         try:
-            name = authorized_member(request.group_id, session)
+            name = authorize_membership(request.group_id, session)
             if version == 0:
                 # This is kafka-go's version. After an error it looks for the coordinator once, often at this node. If
                 # there is none, it gives up its member id, and the group waits for that session to expire. Other
@@ -309,7 +325,7 @@ class GroupHandlers:
             group = self.group(name)
             group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _loop_time())
         except (GroupError, RaftmqError) as error:
-            code = coordinator_code(error)
+            code = coordinator_error_code(error)
             if code is not ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
                 return {"error_code": code}
             # Kafka also succeeds here, because clients treat any error as the end of their membership.
@@ -321,7 +337,7 @@ class GroupHandlers:
             leaving = [SimpleNamespace(member_id=request.member_id, group_instance_id=None)]
         members = []
         try:
-            name = authorized_member(request.group_id, session)
+            name = authorize_membership(request.group_id, session)
             group = self.group(name)
             for member in leaving:
                 response: dict[str, object] = {
@@ -337,9 +353,9 @@ class GroupHandlers:
                 if not group.members:  # the client may delete the group or reset its offsets next
                     await self._save(name, group)
             finally:
-                self._watch(name)
+                self._schedule_timeout_check(name)
         except (GroupError, RaftmqError) as error:
-            return {"error_code": coordinator_code(error)}
+            return {"error_code": coordinator_error_code(error)}
         return {"members": members} if version >= 3 else {"error_code": members[0].get("error_code", 0)}
 
 

@@ -121,7 +121,7 @@ class ClassicGroup:
         if existing_member is None and member.member_id not in self._promised and member.instance_id is None:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
         others = [other for other in self.members.values() if other is not existing_member]
-        if not member.protocols or (others and not self._is_compatible(member, protocol_type, others)):
+        if not member.protocols or (others and not self._has_compatible_protocol(member, protocol_type, others)):
             raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         self._promised.pop(member.member_id, None)
         response: asyncio.Future[JoinResult] = asyncio.get_running_loop().create_future()
@@ -134,7 +134,7 @@ class ClassicGroup:
             response.set_result(self._join_result(member, as_leader=existing_member.member_id == member.member_id))
             return response
         if existing_member is not None:
-            self._end(existing_member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            self._fail_member_requests(existing_member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
             del self.members[existing_member.member_id]
             self.leader = member.member_id if existing_member.member_id == self.leader else self.leader
         self.protocol_type = protocol_type
@@ -187,14 +187,14 @@ class ClassicGroup:
             if self._promised.pop(member_id, None) is not None:
                 return
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
-        self._remove([member], now)
+        self._remove_members([member], now)
 
-    def supersede(self, instance_id: str, now: float) -> bool:
+    def supersede_static_member(self, instance_id: str, now: float) -> bool:
         """Remove and fence the static member with this instance id, and return whether there was one."""
         if (member := self._static_member(instance_id)) is not None:
             self._superseded.append(member.member_id)
-            self._end(member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
-            self._remove([member], now)
+            self._fail_member_requests(member, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            self._remove_members([member], now)
         return member is not None
 
     def member(self, member_id: str, instance_id: str | None, generation: int) -> ClassicMember:
@@ -211,7 +211,7 @@ class ClassicGroup:
     def end(self, error: GroupError) -> None:
         """Fail the group's pending JoinGroup and SyncGroup requests with `error`."""
         for member in self.members.values():
-            self._end(member, error)
+            self._fail_member_requests(member, error)
 
     # -- time --------------------------------------------------------------------------------------------------------
 
@@ -220,7 +220,9 @@ class ClassicGroup:
         ``advance`` must be called then.
         """
         ends = [
-            member.last_seen_at + member.session_s for member in self.members.values() if not self._is_waiting(member)
+            member.last_seen_at + member.session_s
+            for member in self.members.values()
+            if not self._has_pending_request(member)
         ]
         ends += self._promised.values()
         if self.state is State.JOINING:
@@ -233,11 +235,11 @@ class ClassicGroup:
         silent = [
             member
             for member in self.members.values()
-            if not self._is_waiting(member)
+            if not self._has_pending_request(member)
             and member.is_overdue(member.last_seen_at, member.last_seen_at + member.session_s, now, extension)
         ]
         if silent:
-            self._remove(silent, now)
+            self._remove_members(silent, now)
         if self.state is not State.JOINING:
             return
         missing = [member for member in self.members.values() if member.joined is None]
@@ -248,18 +250,20 @@ class ClassicGroup:
         else:
             is_complete = not (missing or self._promised or self._is_first_round)
         if is_complete:
-            self._complete(now)
+            self._complete_join_phase(now)
 
     # -- internals ---------------------------------------------------------------------------------------------------
 
     @staticmethod
-    def _is_waiting(member: ClassicMember) -> bool:
+    def _has_pending_request(member: ClassicMember) -> bool:
         return member.joined is not None or member.synced is not None
 
     def _static_member(self, instance_id: str) -> ClassicMember | None:
         return next((member for member in self.members.values() if member.instance_id == instance_id), None)
 
-    def _is_compatible(self, member: ClassicMember, protocol_type: str, others: Sequence[ClassicMember]) -> bool:
+    def _has_compatible_protocol(
+        self, member: ClassicMember, protocol_type: str, others: Sequence[ClassicMember]
+    ) -> bool:
         if protocol_type != self.protocol_type:
             return False
         return any(all(name in other.protocols for other in others) for name in member.protocols)
@@ -293,7 +297,7 @@ class ClassicGroup:
     def _replace(self, older: ClassicMember, member: ClassicMember) -> None:
         """Replace the group member `older` with `member`, a newer instance of the same client. The assignment stays."""
         if older.member_id != member.member_id:
-            self._end(older, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            self._fail_member_requests(older, GroupError(ErrorCode.FENCED_INSTANCE_ID))
         member.assignment = older.assignment
         self.members = {
             (member.member_id if other is older else name): (member if other is older else other)
@@ -316,9 +320,9 @@ class ClassicGroup:
         self._join_since = now
         self._join_until = now + (FIRST_JOIN_S if is_first else longest)
 
-    def _remove(self, gone: Sequence[ClassicMember], now: float) -> None:
+    def _remove_members(self, gone: Sequence[ClassicMember], now: float) -> None:
         for member in gone:
-            self._end(member, GroupError(ErrorCode.UNKNOWN_MEMBER_ID))
+            self._fail_member_requests(member, GroupError(ErrorCode.UNKNOWN_MEMBER_ID))
             del self.members[member.member_id]
         if self.members:
             self.begin(now)
@@ -327,13 +331,13 @@ class ClassicGroup:
             self.state, self.leader, self.generation = State.EMPTY, "", self.generation + 1
 
     @staticmethod
-    def _end(member: ClassicMember, error: GroupError) -> None:
+    def _fail_member_requests(member: ClassicMember, error: GroupError) -> None:
         for response in (member.joined, member.synced):
             if response is not None and not response.done():
                 response.set_exception(error)
         member.joined = member.synced = None
 
-    def _complete(self, now: float) -> None:
+    def _complete_join_phase(self, now: float) -> None:
         """Complete the join phase, and remove the members that have not rejoined."""
         for member in [member for member in self.members.values() if member.joined is None]:
             del self.members[member.member_id]
@@ -379,7 +383,7 @@ def _chosen_protocol(members: Collection[ClassicMember]) -> str:
 # -- persistence, so that the next coordinator keeps the same members --------------------------------------------------
 
 
-def to_log(group: ClassicGroup) -> ClassicMembers | None:
+def serialize_membership(group: ClassicGroup) -> ClassicMembers | None:
     """Serialize a consumer group's membership for the coordinator's log. Return None for an empty group."""
     if not group.members:
         return None
@@ -403,7 +407,7 @@ def to_log(group: ClassicGroup) -> ClassicMembers | None:
     return ClassicMembers(group.generation, frozenset(group.members), message.SerializeToString())
 
 
-def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
+def restore_group(members: ClassicMembers, now: float) -> ClassicGroup:
     """Restore a consumer group from the state that the previous coordinator logged. Each member gets a full session
     timeout.
     """

@@ -23,7 +23,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL, protocol_type_of
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.types import ClassicMembers, TopicPartition, numbers_by_topic
+from raftmq.core.consumer_groups.types import ClassicMembers, TopicPartition, partition_numbers_by_topic
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
@@ -38,10 +38,10 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.node.scheduling.scheduler import pause
-from raftmq.protocols.kafka.groups.classic_coordinator import SWITCH_PAUSE_S, GroupHandlers
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, authorized_member
+from raftmq.protocols.kafka.groups.classic_coordinator import SWITCH_PAUSE_S, ClassicGroupHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, authorize_membership
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_error_code
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ ASSIGNORS = {"uniform": groups_pb2.ASSIGNOR_STICKY, "range": groups_pb2.ASSIGNOR
 
 
 @dataclass(slots=True)
-class _Client:
+class _CachedHeartbeatFields:
     """The cached heartbeat fields of a group member, which the client sends once and omits from later heartbeats."""
 
     host: str
@@ -80,26 +80,28 @@ class _Client:
     last_seen_at: float
 
 
-class MemberHandlers:
+class ConsumerHeartbeatHandler:
     """Handles ConsumerGroupHeartbeat."""
 
-    def __init__(self, coordinators: GroupCoordinators, classic: GroupHandlers) -> None:
+    def __init__(self, coordinators: GroupCoordinators, classic: ClassicGroupHandlers) -> None:
         self._coordinators = coordinators
         self._classic_groups = classic
-        self._clients: dict[tuple[str, str], _Client] = {}
+        self._cached_fields_by_member: dict[tuple[str, str], _CachedHeartbeatFields] = {}
         """The keys are the group and the member id."""
-        self._patterns: dict[str, tuple[TopicPattern, Mapping[str, TopicRecord], Sequence[str]]] = {}
+        self._topic_pattern_cache: dict[str, tuple[TopicPattern, Mapping[str, TopicRecord], Sequence[str]]] = {}
         """Each compiled pattern, with the topics that it was last matched against and the names that matched."""
 
     def host_of(self, group: str, member_id: str) -> str:
         """Return a member's address, or an empty string if it has not contacted this node."""
-        client = self._clients.get((group, member_id))
+        client = self._cached_fields_by_member.get((group, member_id))
         return "" if client is None else client.host
 
-    def forget_silent(self) -> None:
+    def forget_silent_members(self) -> None:
         """Drop the cached fields of members that have stopped sending heartbeats. Call this periodically."""
         since = asyncio.get_running_loop().time() - FORGET_AFTER_S
-        self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
+        self._cached_fields_by_member = {
+            key: client for key, client in self._cached_fields_by_member.items() if client.last_seen_at >= since
+        }
 
     async def heartbeat(
         self, request: request_types.ConsumerGroupHeartbeat, _version: int, session: KafkaSession
@@ -107,17 +109,17 @@ class MemberHandlers:
         """Handle a heartbeat, with which a member joins, gets its assignment, confirms revocations or leaves."""
         member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
         try:
-            name = authorized_member(request.group_id, session)
+            name = authorize_membership(request.group_id, session)
             if request.member_epoch == 0 and request.instance_id:
-                await self._classic_groups.supersede(name, request.instance_id)
+                await self._classic_groups.supersede_static_member(name, request.instance_id)
             group = self._coordinators.find_group(name)
             if request.member_epoch == PAUSE:  # it keeps its partitions until its session expires
                 if group is not None and member_id in group.members:
-                    self._classic_groups.note_pause(name, group.members[member_id])
+                    self._classic_groups.note_static_member_stopped(name, group.members[member_id])
                 return {"member_id": member_id, "member_epoch": PAUSE}
-            client = self._merge_client_state(request, member_id, session)
+            client = self._merge_heartbeat_fields(request, member_id, session)
             if request.member_epoch == 0 and group is not None and group.classic is not None:
-                return await _wait_for(group.classic)
+                return await _defer_join_of_classic_group(group.classic)
             beat = _to_heartbeat_request(request, member_id, group, client, session)
             is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
             if is_new or client.pattern or (request.member_epoch == 0 and client.names):
@@ -126,11 +128,13 @@ class MemberHandlers:
         except GroupError as error:
             return _error_response(error.code)
         except RaftmqError as error:
-            if type(error) is PreconditionFailed and (classic := self._classic(request.group_id, session)):
-                return await _wait_for(classic)  # they took the group while this join was being replicated
+            if type(error) is PreconditionFailed and (classic := self._find_classic_members(request.group_id, session)):
+                return await _defer_join_of_classic_group(
+                    classic
+                )  # they took the group while this join was being replicated
             return _error_response(_heartbeat_error_code(error), error.message)
         if request.member_epoch == LEAVE:
-            self._clients.pop((request.group_id, member_id), None)
+            self._cached_fields_by_member.pop((request.group_id, member_id), None)
             return {"member_id": member_id, "member_epoch": LEAVE}
         return {
             "member_id": member_id,
@@ -144,34 +148,38 @@ class MemberHandlers:
             },
         }
 
-    def _classic(self, group: str, session: KafkaSession) -> ClassicMembers | None:
+    def _find_classic_members(self, group: str, session: KafkaSession) -> ClassicMembers | None:
         with suppress(GroupError, RaftmqError):
-            logged_group = self._coordinators.find_group(authorized_member(group, session))
+            logged_group = self._coordinators.find_group(authorize_membership(group, session))
             return None if logged_group is None else logged_group.classic
         return None
 
-    def _merge_client_state(
+    def _merge_heartbeat_fields(
         self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: KafkaSession
-    ) -> _Client:
+    ) -> _CachedHeartbeatFields:
         """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
 
         The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
         replace its successor.
         """
-        previous = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
+        previous = self._cached_fields_by_member.get(
+            (request.group_id, member_id), _CachedHeartbeatFields("", "", (), "", 0.0)
+        )
         names = request.subscribed_topic_names
         pattern = request.subscribed_topic_regex
-        client = _Client(
+        client = _CachedHeartbeatFields(
             session.host,
             request.instance_id or previous.instance_id,
             previous.names if names is None else names,
             previous.pattern if pattern is None else pattern,
             asyncio.get_running_loop().time(),
         )
-        self._clients[request.group_id, member_id] = client
+        self._cached_fields_by_member[request.group_id, member_id] = client
         return client
 
-    async def _subscribed_topics(self, client: _Client, session: KafkaSession, group: str) -> Collection[str]:
+    async def _subscribed_topics(
+        self, client: _CachedHeartbeatFields, session: KafkaSession, group: str
+    ) -> Collection[str]:
         """Return the topics that the member named, and those that match its pattern and that it may read.
 
         Raise InvalidArgument if the pattern is invalid.
@@ -185,7 +193,7 @@ class MemberHandlers:
 
     async def _topics_matching(self, text: str) -> Sequence[str]:
         topics = self._coordinators.image.topics
-        pattern, matched_against, matched_topics = self._patterns.get(text, (None, None, ()))
+        pattern, matched_against, matched_topics = self._topic_pattern_cache.get(text, (None, None, ()))
         if pattern is None:
             try:
                 pattern = TopicPattern(text)
@@ -199,9 +207,9 @@ class MemberHandlers:
                 if number % TOPICS_AT_ONCE == 0:
                     await pause()
             matched_topics = matching
-            if len(self._patterns) >= PATTERNS_MAX:
-                self._patterns.clear()
-            self._patterns[text] = pattern, topics, matched_topics
+            if len(self._topic_pattern_cache) >= PATTERNS_MAX:
+                self._topic_pattern_cache.clear()
+            self._topic_pattern_cache[text] = pattern, topics, matched_topics
         return matched_topics
 
 
@@ -209,7 +217,7 @@ def _to_heartbeat_request(
     request: request_types.ConsumerGroupHeartbeat,
     member_id: str,
     group: ConsumerGroup | None,
-    client: _Client,
+    client: _CachedHeartbeatFields,
     session: KafkaSession,
 ) -> groups_pb2.HeartbeatRequest:
     """Translate a Kafka ConsumerGroupHeartbeat to raftmq's heartbeat request, without changing the subscribed topics.
@@ -253,7 +261,7 @@ def _owned_partitions(
     try:
         return [
             groups_pb2.TopicPartitions(topic_id=at, partitions=numbers)
-            for at, numbers in numbers_by_topic(keys).items()
+            for at, numbers in partition_numbers_by_topic(keys).items()
         ]
     except ValueError:
         raise InvalidArgument("contains an invalid topic id or partition number", field="topic_partitions") from None
@@ -263,7 +271,7 @@ def _error_response(code: ErrorCode, message: str | None = None) -> Response:
     return {"error_code": code, "error_message": message}
 
 
-async def _wait_for(classic: ClassicMembers) -> Response:
+async def _defer_join_of_classic_group(classic: ClassicMembers) -> Response:
     """Answer a member that joins a classic group. Clients retry this error, so a rolling deployment can switch the
     group's protocol.
 
@@ -296,4 +304,4 @@ def _heartbeat_error_code(error: RaftmqError) -> ErrorCode:
             return ErrorCode.FENCED_INSTANCE_ID
     if type(error) is PreconditionFailed:  # the group has reached its limit of members or topics
         return ErrorCode.GROUP_MAX_SIZE_REACHED
-    return coordinator_code(error)
+    return coordinator_error_code(error)

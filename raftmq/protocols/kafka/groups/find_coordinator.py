@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import Resource, is_group_name
+from raftmq.common.auth.acl_rules import Resource, is_valid_group_name
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.common.rpc import AnyMethod
@@ -21,7 +21,7 @@ from raftmq.node.broker.groups import GROUP_NAMES
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import Address, KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, coordinator_code, transaction_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, coordinator_error_code, transaction_error_code
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ KEYS_FROM = 4
 """The first version in which a request has several keys."""
 
 
-def coordinator_group(image: MetadataImage, topic: str, name: str) -> GroupId | None:
+def coordinator_raft_group(image: MetadataImage, topic: str, name: str) -> GroupId | None:
     """Return the Raft group that coordinates the consumer group or transactional id `name`, by hashing the name to a
     partition of the internal `topic`. Return None if that topic does not exist yet.
     """
@@ -48,7 +48,7 @@ def coordinator_group(image: MetadataImage, topic: str, name: str) -> GroupId | 
 
 
 @frozen
-class _Kind:
+class _CoordinatorType:
     """Describes how to authorize and locate one type of coordinator: that of a consumer group or of a transactional
     id."""
 
@@ -69,21 +69,21 @@ class FindCoordinatorHandler:
     def __init__(self, view: MetadataView, address_of: Callable[[NodeId], Address | None]) -> None:
         self._view = view
         self._address_of = address_of
-        self._kinds = {
-            GROUP: _Kind(
+        self._coordinator_types = {
+            GROUP: _CoordinatorType(
                 GROUPS_TOPIC,
                 view.controller.ensure_groups_topic,
                 rpc_methods.HEARTBEAT,
                 lambda name: groups_pb2.HeartbeatRequest(group=name),
-                coordinator_code,
+                coordinator_error_code,
                 ErrorCode.INVALID_GROUP_ID,
             ),
-            TRANSACTION: _Kind(
+            TRANSACTION: _CoordinatorType(
                 TRANSACTIONS_TOPIC,
                 view.controller.ensure_transactions_topic,
                 rpc_methods.BEGIN_TRANSACTION,
                 lambda name: transactions_pb2.BeginTransactionRequest(id=name),
-                transaction_code,
+                transaction_error_code,
                 ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,  # clients keep retrying other codes
             ),
         }
@@ -105,12 +105,12 @@ class FindCoordinatorHandler:
         }
 
     async def _find(self, number: int, name: str, session: KafkaSession) -> Response:
-        kind = self._kinds.get(number)
+        kind = self._coordinator_types.get(number)
         if kind is None:
             return _no_coordinator_response(
                 ErrorCode.INVALID_REQUEST, f"coordinator key type {number} is not supported"
             )
-        if not is_group_name(name):
+        if not is_valid_group_name(name):
             return _no_coordinator_response(kind.bad_name, f"a name {GROUP_NAMES}")
         try:
             if not (number == GROUP and session.may_see(Resource.GROUP, name)):
@@ -119,7 +119,7 @@ class FindCoordinatorHandler:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
             return _no_coordinator_response(kind.code_of(error), error.message)
-        at = coordinator_group(self._view.image, kind.topic, name)
+        at = coordinator_raft_group(self._view.image, kind.topic, name)
         leader = None if at is None else self._view.replicas.leader_of(at)
         address = None if leader is None else self._address_of(leader[0])
         if leader is None or address is None:

@@ -10,18 +10,22 @@ from uuid import UUID
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.types import Assignor, TopicPartition, numbers_by_topic
+from raftmq.core.consumer_groups.types import Assignor, TopicPartition, partition_numbers_by_topic
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
-from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
+from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
 from raftmq.protocols.kafka.groups.classic_group import CONSUMER_PROTOCOL, State
-from raftmq.protocols.kafka.groups.consumer_protocol import ASSIGNORS, NO_TOPIC, MemberHandlers
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_group
+from raftmq.protocols.kafka.groups.consumer_protocol import ASSIGNORS, NO_TOPIC, ConsumerHeartbeatHandler
+from raftmq.protocols.kafka.groups.group_coordinators import (
+    AuthorizedGroupName,
+    GroupCoordinators,
+    authorize_group_call,
+)
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_admin import ShareAdminHandlers
 from raftmq.protocols.kafka.wire.encoding import Malformed, Read, declare, reader
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_error_code
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
@@ -38,36 +42,38 @@ _CONSUMER = 1
 _ASSIGNOR_NAMES = {Assignor(number): name for name, number in ASSIGNORS.items()}
 
 
-class GroupToolHandlers:
+class GroupAdminHandlers:
     """Handles the admin requests for consumer groups of both protocols. Listing and deleting include share groups."""
 
     def __init__(
         self,
         coordinators: GroupCoordinators,
-        classic: GroupHandlers,
-        members: MemberHandlers,
+        classic: ClassicGroupHandlers,
+        members: ConsumerHeartbeatHandler,
         share: ShareAdminHandlers,
     ) -> None:
-        self._share = share
+        self._share_admin = share
         self._coordinators = coordinators
-        self._classic = classic
-        self._members = members
+        self._classic_groups = classic
+        self._heartbeat_handler = members
 
     async def list_groups(self, request: request_types.ListGroups, _version: int, session: KafkaSession) -> Response:
         """List the groups that this node coordinates. Tools query every node."""
         try:
             listed = await session.call(rpc_methods.LIST_CONSUMER_GROUPS, groups_pb2.ListConsumerGroupsRequest())
         except RaftmqError as error:
-            return {"error_code": coordinator_code(error)}
+            return {"error_code": coordinator_error_code(error)}
         groups = [self._group_listing(group) for group in listed.groups if self._coordinators.leads(group.group)]
-        groups += self._share.group_listings(session)
+        groups += self._share_admin.group_listings(session)
         for field, values in (("group_state", request.states_filter), ("group_type", request.types_filter)):
             if wanted := {value.lower() for value in values or ()}:
                 groups = [group for group in groups if group[field].lower() in wanted]
         return {"groups": groups}
 
     def _group_listing(self, listed: groups_pb2.GroupListing) -> Response:
-        classic = self._classic.find_loaded_group(GroupName(listed.group))  # the broker has listed it for this client
+        classic = self._classic_groups.find_loaded_group(
+            AuthorizedGroupName(listed.group)
+        )  # the broker has listed it for this client
         if classic is not None and classic.members:
             state = classic.state
             protocol_type = classic.protocol_type
@@ -92,7 +98,7 @@ class GroupToolHandlers:
     ) -> Response:
         return {
             "groups": [
-                {**await self._describe(name, session), **_operations(name, request, session)}
+                {**await self._describe(name, session), **_authorized_operations_field(name, request, session)}
                 async for name in iterate_with_pauses(request.groups)
             ]
         }
@@ -101,7 +107,9 @@ class GroupToolHandlers:
         described: dict[str, Any] = {"group_id": name, "protocol_type": CONSUMER_PROTOCOL}
         describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
         try:
-            group = self._classic.group(authorized_group(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session))
+            group = self._classic_groups.group(
+                authorize_group_call(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session)
+            )
             if not group.members:
                 members = (await session.call(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe)).members
                 return described | {
@@ -111,7 +119,7 @@ class GroupToolHandlers:
         except UnknownGroup:
             return described | {"group_state": "Dead", "protocol_type": ""}
         except (GroupError, RaftmqError) as error:
-            return described | {"error_code": coordinator_code(error)}
+            return described | {"error_code": coordinator_error_code(error)}
         return described | {
             "group_state": group.state.value,
             "protocol_type": group.protocol_type,
@@ -144,15 +152,18 @@ class GroupToolHandlers:
             try:
                 describe = groups_pb2.DescribeConsumerGroupRequest(group=name)
                 group = self._coordinators.find_group(
-                    authorized_group(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session)
+                    authorize_group_call(rpc_methods.DESCRIBE_CONSUMER_GROUP, describe, session)
                 )
                 if group is None or not group.members:
                     raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND)
-                described |= {**self._describe_members(group, session), **_operations(name, request, session)}
+                described |= {
+                    **self._describe_members(group, session),
+                    **_authorized_operations_field(name, request, session),
+                }
             except GroupError as error:
                 described["error_code"] = error.code
             except RaftmqError as error:
-                described |= {"error_code": coordinator_code(error), "error_message": error.message}
+                described |= {"error_code": coordinator_error_code(error), "error_message": error.message}
             groups.append(described)
         return {"groups": groups}
 
@@ -175,11 +186,11 @@ class GroupToolHandlers:
                     "rack_id": member.rack or None,
                     "member_epoch": group.epoch,
                     "client_id": member.client_id,
-                    "client_host": f"/{self._members.host_of(group.name, name)}",
+                    "client_host": f"/{self._heartbeat_handler.host_of(group.name, name)}",
                     "subscribed_topic_names": [
                         topic for topic in member.topics if topic != NO_TOPIC and session.may_see(Resource.TOPIC, topic)
                     ],
-                    "assignment": _assignment(
+                    "assignment": _describe_assignment(
                         (
                             key
                             for key in (*group.assigned_partitions(name), *group.partitions_to_revoke(name))
@@ -187,7 +198,7 @@ class GroupToolHandlers:
                         ),
                         names,
                     ),
-                    "target_assignment": _assignment(targets.get(name, ()), names),
+                    "target_assignment": _describe_assignment(targets.get(name, ()), names),
                     "member_type": _CONSUMER,
                 }
                 for name, member in sorted(group.members.items())
@@ -202,30 +213,30 @@ class GroupToolHandlers:
             code = ErrorCode.NONE
             try:
                 delete = groups_pb2.DeleteConsumerGroupRequest(group=name)
-                group = authorized_group(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
-                if self._classic.group(group).members:
+                group = authorize_group_call(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
+                if self._classic_groups.group(group).members:
                     raise GroupError(ErrorCode.NON_EMPTY_GROUP)
-                self._classic.forget(group)
-                if not await self._share.try_delete(group, session):
+                self._classic_groups.forget(group)
+                if not await self._share_admin.try_delete(group, session):
                     await session.call(rpc_methods.DELETE_CONSUMER_GROUP, delete)
             except (GroupError, RaftmqError) as error:
-                code = coordinator_code(error)
+                code = coordinator_error_code(error)
             results.append({"group_id": name, "error_code": code})
         return {"results": results}
 
 
-def _operations(
+def _authorized_operations_field(
     name: str, request: request_types.DescribeGroups | request_types.ConsumerGroupDescribe, session: KafkaSession
 ) -> Response:
     requested = request.include_authorized_operations
     return {"authorized_operations": authorized_operations(session, Resource.GROUP, name, requested=requested)}
 
 
-def _assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Response:
+def _describe_assignment(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> Response:
     return {
         "topic_partitions": [
             {"topic_id": UUID(int=at), "topic_name": names.get(at, ""), "partitions": partitions}
-            for at, partitions in numbers_by_topic(keys).items()
+            for at, partitions in partition_numbers_by_topic(keys).items()
         ]
     }
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import is_group_name
+from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.common.ids import GroupId, Term
 from raftmq.common.rpc import Method, RequestT
 from raftmq.core.consumer_groups.commands import Change
@@ -21,7 +21,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.cut_off_watch import LOST_AFTER_TIMEOUTS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
-from raftmq.protocols.kafka.groups.find_coordinator import coordinator_group
+from raftmq.protocols.kafka.groups.find_coordinator import coordinator_raft_group
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 from raftmq.v1 import groups_pb2
@@ -30,27 +30,29 @@ CHANGE_WITHIN_MS = 5_000
 ELECTION_POLL_S = 0.1
 
 
-class GroupName(str):
+class AuthorizedGroupName(str):
     """A consumer group name that has passed the client's authorization check.
 
-    Only `authorized_group` turns a client's string into one, so that no client learns which groups exist before it is
-    authorized.
+    Only `authorize_group_call` turns a client's string into one, so that no client learns which groups exist before it
+    is authorized.
     """
 
     __slots__ = ()
 
 
-def authorized_group(method: Method[RequestT, Any], request: RequestT, session: KafkaSession) -> GroupName:
+def authorize_group_call(
+    method: Method[RequestT, Any], request: RequestT, session: KafkaSession
+) -> AuthorizedGroupName:
     """Check that the client may call `method` with `request`, and return the request's consumer group name. A denial
     does not reveal whether the group exists.
     """
     session.authorize(method, request)
-    return GroupName(cast(Any, request).group)
+    return AuthorizedGroupName(cast(Any, request).group)
 
 
-def authorized_member(group: str, session: KafkaSession) -> GroupName:
+def authorize_membership(group: str, session: KafkaSession) -> AuthorizedGroupName:
     """Check that the client may be a member of the consumer group `group`, and return the group's name."""
-    return authorized_group(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
+    return authorize_group_call(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group), session)
 
 
 class GroupCoordinators:
@@ -59,7 +61,7 @@ class GroupCoordinators:
     def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
         self.local = coordinator
         """The coordinator on this node."""
-        self.extension_s = view.local_partitions.scheduler.extension_s
+        self.extension_s = view.local_partitions.scheduler.timeout_extension_s
         self._view = view
 
     @property
@@ -68,13 +70,13 @@ class GroupCoordinators:
 
     def group_id(self, name: str) -> GroupId | None:
         """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""
-        return coordinator_group(self.image, GROUPS_TOPIC, name)
+        return coordinator_raft_group(self.image, GROUPS_TOPIC, name)
 
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
         return at is not None and self._view.replicas.leads(at)
 
-    async def wait_for_election(self, name: GroupName) -> None:
+    async def wait_for_election(self, name: AuthorizedGroupName) -> None:
         """Wait until this node knows a coordinator of the consumer group that can serve, but no longer than it takes a
         node to find out that it is cut off.
         """
@@ -83,7 +85,9 @@ class GroupCoordinators:
         if at is None or replicas.leads(at):
             return
         timeouts = replicas.adaptive_timeout
-        limit_ms = max(LOST_AFTER_TIMEOUTS * timeouts.with_leader(None), timeouts.with_leader(replicas.me))
+        limit_ms = max(
+            LOST_AFTER_TIMEOUTS * timeouts.timeout_for_leader(None), timeouts.timeout_for_leader(replicas.me)
+        )
         with suppress(TimeoutError):
             async with asyncio.timeout(limit_ms / 1000):
                 while replicas.leader_of(at) is None or not replicas.in_sync(at):  # noqa: ASYNC110
@@ -93,7 +97,7 @@ class GroupCoordinators:
         """Return the Raft term in which this node is the coordinator of the consumer group. Raise GroupError if it is
         not the coordinator.
         """
-        if not is_group_name(name):
+        if not is_valid_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)
         leader = None if at is None else self._view.replicas.leader_of(at)
@@ -101,12 +105,12 @@ class GroupCoordinators:
             raise GroupError(ErrorCode.NOT_COORDINATOR)
         return leader[1]
 
-    def find_group(self, name: GroupName) -> ConsumerGroup | None:
+    def find_group(self, name: AuthorizedGroupName) -> ConsumerGroup | None:
         """Return the consumer group's state as applied from the coordinator's log, or None if the group does not exist.
 
         Raise GroupError if this node is not its coordinator.
         """
-        assert isinstance(name, GroupName), "who asks is allowed to"
+        assert isinstance(name, AuthorizedGroupName), "who asks is allowed to"
         self.term(name)
         at = self.group_id(name)
         assert at is not None, "this node coordinates it"

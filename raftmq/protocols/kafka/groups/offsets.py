@@ -27,11 +27,15 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
-from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_group
-from raftmq.protocols.kafka.produce.transactions import COMMIT_ENLISTS_FROM, transaction_of
+from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import (
+    AuthorizedGroupName,
+    GroupCoordinators,
+    authorize_group_call,
+)
+from raftmq.protocols.kafka.produce.transactions import COMMIT_ENLISTS_FROM, build_transaction_identity
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_error_code
 from raftmq.v1 import groups_pb2
 
 if TYPE_CHECKING:
@@ -49,9 +53,9 @@ _ELSEWHERE = (ErrorCode.NOT_COORDINATOR, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
 class OffsetHandlers:
     """Handles OffsetCommit, TxnOffsetCommit and OffsetFetch."""
 
-    def __init__(self, coordinators: GroupCoordinators, classic: GroupHandlers) -> None:
+    def __init__(self, coordinators: GroupCoordinators, classic: ClassicGroupHandlers) -> None:
         self._coordinators = coordinators
-        self._classic = classic
+        self._classic_groups = classic
 
     async def offset_commit(
         self, request: request_types.OffsetCommit, _version: int, session: KafkaSession
@@ -64,7 +68,7 @@ class OffsetHandlers:
     ) -> Response:
         """Add offsets to a transaction. They may move backwards, because a consumer rereads records after an abort."""
         enlisted = version < COMMIT_ENLISTS_FROM
-        transaction = transaction_of(request.transactional_id, request, enlisted=enlisted)
+        transaction = build_transaction_identity(request.transactional_id, request, enlisted=enlisted)
         commit = groups_pb2.CommitOffsetsRequest(group=request.group_id, transaction=transaction, rewind=True)
         return await self._commit_all(commit, request, session)
 
@@ -94,10 +98,10 @@ class OffsetHandlers:
         stale = ErrorCode.ILLEGAL_GENERATION
         failure = ErrorCode.NONE
         try:
-            name = authorized_group(rpc_methods.COMMIT_OFFSETS, commit, session)
+            name = authorize_group_call(rpc_methods.COMMIT_OFFSETS, commit, session)
             stale = self._check_committer(name, commit, request)
             if to_clear and not commit.HasField("transaction"):
-                codes |= await self._clear(name, commit, to_clear, session)
+                codes |= await self._delete_offsets(name, commit, to_clear, session)
             if commit.offsets:
                 codes |= await self._commit(commit, session, stale)
         except StaleMember:
@@ -107,7 +111,7 @@ class OffsetHandlers:
         except (NoLeader, LeadershipLost):
             failure = ErrorCode.NOT_COORDINATOR  # after any other code, kafkajs keeps committing to this node
         except (GroupError, RaftmqError) as error:
-            failure = coordinator_code(error)
+            failure = coordinator_error_code(error)
         codes |= too_large
         return {
             "topics": [
@@ -125,9 +129,9 @@ class OffsetHandlers:
             ]
         }
 
-    async def _clear(
+    async def _delete_offsets(
         self,
-        name: GroupName,
+        name: AuthorizedGroupName,
         commit: groups_pb2.CommitOffsetsRequest,
         partitions: Mapping[str, Sequence[int]],
         session: KafkaSession,
@@ -156,7 +160,7 @@ class OffsetHandlers:
         group = self._coordinators.find_group(name)
         generation = 0
         if group is not None and commit.member_id:
-            group.expect_owner(commit.member_id, commit.member_epoch, keys)
+            group.check_owns_partitions(commit.member_id, commit.member_epoch, keys)
             generation = group.generation if self._coordinators.image.cluster_version >= OFFSETS_LEFT else 0
         with suppress(UnknownGroup):  # it has no offsets
             await self._coordinators.change(name, DeleteOffsets(tuple(keys), generation))
@@ -193,14 +197,14 @@ class OffsetHandlers:
             )
             await session.call(rpc_methods.RESET_OFFSETS, reset)
         return {
-            (refusal.topic, refusal.partition): _refused_code(refusal.error.reason, stale)
+            (refusal.topic, refusal.partition): _commit_rejection_code(refusal.error.reason, stale)
             for refusal in refused
             if commit.member_id or (refusal.topic, refusal.partition) not in backwards
         }
 
     def _check_committer(
         self,
-        name: GroupName,
+        name: AuthorizedGroupName,
         commit: groups_pb2.CommitOffsetsRequest,
         request: request_types.OffsetCommit | request_types.TxnOffsetCommit,
     ) -> ErrorCode:
@@ -220,7 +224,7 @@ class OffsetHandlers:
         try:
             logged_group = self._coordinators.find_group(name)
             is_classic = not (logged_group and logged_group.members)
-            commit.rewind |= logged_group is None or not self._is_contested(
+            commit.rewind |= logged_group is None or not self._has_pending_txn_offset(
                 logged_group, commit
             )  # otherwise see ``_commit``
             if in_transaction and not is_member and logged_group is not None and logged_group.classic is not None:
@@ -230,7 +234,7 @@ class OffsetHandlers:
                     logged_group.classic.generation,
                 )
             elif is_classic:
-                self._classic.check_committer(name, request, is_member=is_member)
+                self._classic_groups.check_committer(name, request, is_member=is_member)
             elif not is_member:
                 raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
         except GroupError as error:
@@ -242,7 +246,7 @@ class OffsetHandlers:
             commit.rewind |= is_here
         return ErrorCode.ILLEGAL_GENERATION if is_classic or in_transaction else ErrorCode.STALE_MEMBER_EPOCH
 
-    def _is_contested(self, group: ConsumerGroup, commit: groups_pb2.CommitOffsetsRequest) -> bool:
+    def _has_pending_txn_offset(self, group: ConsumerGroup, commit: groups_pb2.CommitOffsetsRequest) -> bool:
         """Return whether an open transaction has a pending offset in one of the partitions of `commit`."""
         names = self._coordinators.image.topic_names
         pending = {(names.get(key.topic_id), key.partition) for key in group.pending}
@@ -291,7 +295,7 @@ class OffsetHandlers:
         except UnknownGroup:
             pass  # it has yet to commit
         except RaftmqError as error:
-            failure = coordinator_code(error)
+            failure = coordinator_error_code(error)
             if failure is ErrorCode.COORDINATOR_NOT_AVAILABLE:
                 # All clients retry this code silently.
                 failure = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -305,7 +309,7 @@ class OffsetHandlers:
                     "name": topic,
                     # Before version 2, a request-level error is reported for each partition.
                     "partitions": [
-                        _partition(
+                        _partition_offset_response(
                             number, committed.get((topic, number)), failure or codes.get((topic, number), failure)
                         )
                         for number in numbers
@@ -316,7 +320,7 @@ class OffsetHandlers:
         }
 
 
-def _refused_code(reason: str, stale: ErrorCode) -> ErrorCode:
+def _commit_rejection_code(reason: str, stale: ErrorCode) -> ErrorCode:
     """Return the Kafka error code for a rejected offset commit, whose topic or partition is missing or no longer
     belongs to the member.
     """
@@ -325,7 +329,7 @@ def _refused_code(reason: str, stale: ErrorCode) -> ErrorCode:
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION if reason.startswith("UNKNOWN_") else ErrorCode.INVALID_REQUEST
 
 
-def _partition(partition: int, offset: groups_pb2.CommittedOffset | None, code: ErrorCode) -> Response:
+def _partition_offset_response(partition: int, offset: groups_pb2.CommittedOffset | None, code: ErrorCode) -> Response:
     if offset is None or code:
         return {"partition_index": partition, "metadata": "", "error_code": code}
     return {

@@ -19,38 +19,38 @@ class AppendOrder:
     """The turns of one connection. Each partition's turns are given in the order in which they are requested."""
 
     def __init__(self) -> None:
-        self._waiting: Waiting = {}
+        self._waiters_by_partition: Waiting = {}
         """A partition has an entry exactly while its turn is held."""
         self.starting = asyncio.Lock()
         """A request holds this while it starts its batches, so that it can pause in between."""
 
     def is_free(self, topic: str, partition: int) -> bool:
         """Return whether no batch holds or awaits the partition's turn, so that an append overtakes none."""
-        return (topic, partition) not in self._waiting
+        return (topic, partition) not in self._waiters_by_partition
 
-    def take_place_in_line(self, topic: str, partition: int) -> Turn:
+    def take_place_in_line(self, topic: str, partition: int) -> AppendTurn:
         """Take the next place in the partition's line. The caller must enter the result, now or in a new task."""
-        return Turn(self._waiting, (topic, partition))
+        return AppendTurn(self._waiters_by_partition, (topic, partition))
 
 
-class Turn:
+class AppendTurn:
     """An asynchronous context manager that holds a partition's turn until ``end`` is called or the block is left."""
 
-    __slots__ = ("_given", "_is_held", "_partition", "_waiting")
+    __slots__ = ("_grant_future", "_is_held", "_partition", "_waiters_by_partition")
 
     def __init__(self, waiting: Waiting, partition: Partition) -> None:
-        self._waiting = waiting
+        self._waiters_by_partition = waiting
         self._partition = partition
         self._is_held = False
-        self._given: asyncio.Future[None] | None = None
+        self._grant_future: asyncio.Future[None] | None = None
         if partition in waiting:
-            self._given = asyncio.get_running_loop().create_future()
-            waiting[partition].append(self._given)
+            self._grant_future = asyncio.get_running_loop().create_future()
+            waiting[partition].append(self._grant_future)
         else:
             waiting[partition] = deque()
 
-    async def __aenter__(self) -> Turn:
-        if (given := self._given) is not None:
+    async def __aenter__(self) -> AppendTurn:
+        if (given := self._grant_future) is not None:
             try:
                 await given
             except asyncio.CancelledError:
@@ -68,7 +68,7 @@ class Turn:
         if not self._is_held:
             return
         self._is_held = False
-        queue = self._waiting[self._partition]
+        queue = self._waiters_by_partition[self._partition]
         while queue:
             if (given := queue.popleft()).cancelled():
                 continue
@@ -76,4 +76,4 @@ class Turn:
                 given.set_result(None)
                 return
             given.set_exception(error.copy())
-        del self._waiting[self._partition]
+        del self._waiters_by_partition[self._partition]

@@ -22,24 +22,24 @@ from raftmq.core.records.batch import (
     FLAG_TRANSACTIONAL,
     HEADER_BYTES,
     TIMESTAMP_MAX_MS,
+    BrokerBuiltBatch,
     CheckedBatch,
-    OwnBatch,
     PlainRecords,
+    build_broker_batch,
     check_batch,
-    open_record_set,
-    open_records,
+    decode_record_set,
+    decode_records_lazily,
     plain_records,
-    seal_own_batch,
 )
 from raftmq.errors import KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import with_kafka_sequences
 from raftmq.node.partition.leader.append import Ack, Acks
-from raftmq.node.scheduling.scheduler import WorkClass, continue_as, must_pause, pause
-from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
-from raftmq.protocols.kafka.produce.append_order import Turn
-from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, transaction_of
+from raftmq.node.scheduling.scheduler import WorkClass, is_budget_exhausted, pause, switch_work_class
+from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
+from raftmq.protocols.kafka.produce.append_order import AppendTurn
+from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, build_transaction_identity
 from raftmq.protocols.kafka.produce.unknown_producers import ProducerKey, UnknownProducers
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode, code_of
@@ -58,7 +58,7 @@ AT_ONCE = 1_000
 _BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
 """The errors of a full partition. New metadata would not help, and closing the connection would lose more records."""
 
-_Records = OwnBatch | list[types_pb2.Record]
+_Records = BrokerBuiltBatch | list[types_pb2.Record]
 
 
 class _AppendResult(NamedTuple):
@@ -119,14 +119,16 @@ class ProduceHandler:
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
-        self._unknown = UnknownProducers()
+        self._unknown_producers = UnknownProducers()
 
     async def produce(self, request: request_types.Produce, version: int, session: KafkaSession) -> Response | None:
         running = _Request(request, version, session)
         try:
             async with session.append_order.starting:
-                topics = await self._start_all(running, request)
-            await continue_as(WorkClass.RELEASING)  # The response must not wait behind the connection's later requests.
+                topics = await self._start_all_batches(running, request)
+            await switch_work_class(
+                WorkClass.RELEASING
+            )  # The response must not wait behind the connection's later requests.
             await running.wait()
         finally:
             for task in running.tasks:
@@ -145,21 +147,23 @@ class ProduceHandler:
                     raise CloseConnection(f"a produce request with acks=0 failed with {code.name}")
         return None
 
-    async def _start_all(self, running: _Request, request: request_types.Produce) -> list[tuple[str, list[_Batch]]]:
+    async def _start_all_batches(
+        self, running: _Request, request: request_types.Produce
+    ) -> list[tuple[str, list[_Batch]]]:
         topics: list[tuple[str, list[_Batch]]] = []
         started = 0
         for topic in request.topic_data or ():
             topics.append((topic.name, batches := []))
             for partition in topic.partition_data or ():
-                if started and must_pause():
+                if started and is_budget_exhausted():
                     await pause()
                 batches.append(batch := _Batch(topic.name or "", partition.index))
-                self._start(running, batch, partition.records or b"")
+                self._start_batch(running, batch, partition.records or b"")
                 if not (started := started + 1) % AT_ONCE:
                     await running.wait()
         return topics
 
-    def _start(self, request: _Request, batch: _Batch, data: bytes) -> None:
+    def _start_batch(self, request: _Request, batch: _Batch, data: bytes) -> None:
         request.unfinished += 1
         if request.acks not in ACKS:
             text = f"acks must be -1, 0 or 1, not {request.acks}"
@@ -171,21 +175,23 @@ class ProduceHandler:
                 text = f"expected one batch per partition, not {len(batches)}"
                 request.respond(batch, _error_response(batch.index, ErrorCode.INVALID_RECORD, text))
                 return
-            records = self._to_store(batch.topic, OwnBatch(*kafka_batch.read_batch_parts(batches[0])))
+            records = self._to_storage_format(batch.topic, BrokerBuiltBatch(*kafka_batch.read_batch_parts(batches[0])))
         except RaftmqError as error:
             self._finish(request, batch, error)
             return
         if not isinstance(records, list) and (header := records.header).producer_id:
             batch.producer = ProducerKey(batch.topic, batch.index, header.producer_id, header.producer_epoch)
             batch.sequence = header.first_sequence
-            batch.resumes = self._unknown.may_resume(batch.producer, batch.sequence, asyncio.get_running_loop().time())
+            batch.resumes = self._unknown_producers.may_resume(
+                batch.producer, batch.sequence, asyncio.get_running_loop().time()
+            )
         order = request.session.append_order
-        if not (order.is_free(batch.topic, batch.index) and self._begin(request, batch, records)):
+        if not (order.is_free(batch.topic, batch.index) and self._try_begin_direct_append(request, batch, records)):
             produce = _produce_request(request, batch, records)
-            call = self._call(request, batch, produce, order.take_place_in_line(batch.topic, batch.index))
+            call = self._call_produce(request, batch, produce, order.take_place_in_line(batch.topic, batch.index))
             request.tasks.append(asyncio.create_task(call, name="kafka-append"))
 
-    def _to_store(self, name: str, batch: OwnBatch) -> _Records:
+    def _to_storage_format(self, name: str, batch: BrokerBuiltBatch) -> _Records:
         """Return a Kafka batch in the form to store. It is converted to raftmq's record format unless all nodes support
         Kafka's.
 
@@ -199,16 +205,19 @@ class ProduceHandler:
             payload = batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
             if kafka_batch.length(payload) <= small_bytes:
-                records = list(open_records(header, payload))
-                if all(map(_is_plain, records)) and types_pb2.RecordSet(records=records).ByteSize() <= small_bytes:
+                records = list(decode_records_lazily(header, payload))
+                if (
+                    all(map(_fits_native_limits, records))
+                    and types_pb2.RecordSet(records=records).ByteSize() <= small_bytes
+                ):
                     return records
         if image.cluster_version >= KAFKA:
             header.keeps_nulls = image.cluster_version >= KAFKA_NULLS
             return batch
-        _, raw = open_record_set(header, batch.records)
-        return seal_own_batch(header, raw, types_pb2.CODEC_LZ4)
+        _, raw = decode_record_set(header, batch.records)
+        return build_broker_batch(header, raw, types_pb2.CODEC_LZ4)
 
-    def _begin(self, request: _Request, batch: _Batch, records: _Records) -> bool:
+    def _try_begin_direct_append(self, request: _Request, batch: _Batch, records: _Records) -> bool:
         """Hand the records to the partition's leader, and return True, unless that takes a Produce call."""
         checked: CheckedBatch | PlainRecords
         try:
@@ -225,7 +234,9 @@ class ProduceHandler:
         append = CheckedAppend(batch.topic, batch.index, checked, ACKS[request.acks], request.timeout_ms)
         return request.session.begin_append(append, partial(self._finish, request, batch))
 
-    async def _call(self, request: _Request, batch: _Batch, produce: broker_pb2.ProduceRequest, turn: Turn) -> None:
+    async def _call_produce(
+        self, request: _Request, batch: _Batch, produce: broker_pb2.ProduceRequest, turn: AppendTurn
+    ) -> None:
         """Append a batch with a Produce call, and end `turn` as soon as no later batch can overtake it."""
         try:
             async with turn:
@@ -245,18 +256,18 @@ class ProduceHandler:
     def _finish(self, request: _Request, batch: _Batch, result: Ack | _AppendResult | RaftmqError) -> None:
         if isinstance(result, RaftmqError):
             if batch.producer is not None and isinstance(result, UnknownProducer):
-                self._unknown.note_rejected(batch.producer, batch.sequence, asyncio.get_running_loop().time())
+                self._unknown_producers.note_rejected(batch.producer, batch.sequence, asyncio.get_running_loop().time())
             request.respond(batch, _rejection_response(batch, result))
             return
         if batch.producer is not None:
-            self._unknown.note_accepted(batch.producer)
+            self._unknown_producers.note_accepted(batch.producer)
         if result.base_offset is None:
             text = "the batch is a duplicate, and its offset is no longer known"
             request.respond(batch, _error_response(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
             return
         response = {"index": batch.index, "base_offset": result.base_offset}
         topic_record = self._view.image.topics.get(batch.topic)
-        if topic_record is not None and has_time_of_append(topic_record.settings.kafka_settings):
+        if topic_record is not None and uses_log_append_time(topic_record.settings.kafka_settings):
             response["log_append_time_ms"] = result.wall_ms
         request.respond(batch, response)
 
@@ -275,12 +286,12 @@ def _produce_request(request: _Request, batch: _Batch, records: _Records) -> bro
         return produce
     records.copy_to(produce.batch)
     if records.header.flags & FLAG_TRANSACTIONAL:
-        transaction = transaction_of(request.transactional_id, records.header, enlisted=request.enlisted)
+        transaction = build_transaction_identity(request.transactional_id, records.header, enlisted=request.enlisted)
         produce.transaction.CopyFrom(transaction)
     return produce
 
 
-def _is_plain(record: types_pb2.Record) -> bool:
+def _fits_native_limits(record: types_pb2.Record) -> bool:
     """Return whether a Kafka record certainly fits raftmq's stricter limits on native records: it has no headers, and
     its timestamp is in the supported range.
     """

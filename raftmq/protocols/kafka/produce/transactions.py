@@ -16,7 +16,7 @@ from raftmq.common import rpc_methods
 from raftmq.core.transactions.transaction import ID_EXPIRED
 from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_code, transaction_code
+from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_error_code, transaction_error_code
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
@@ -41,7 +41,9 @@ class Producer(Protocol):
     producer_epoch: int
 
 
-def transaction_of(name: str | None, producer: Producer, *, enlisted: bool = False) -> types_pb2.Transaction:
+def build_transaction_identity(
+    name: str | None, producer: Producer, *, enlisted: bool = False
+) -> types_pb2.Transaction:
     """Build the protobuf message that identifies a transaction by its transactional id `name`, producer id and epoch.
     Raise ValueError if the producer id or epoch is out of range.
     """
@@ -57,7 +59,7 @@ class TransactionHandlers:
         self, request: request_types.InitProducerId, version: int, session: KafkaSession
     ) -> Response:
         if request.transactional_id is not None:
-            return await self._begin(request, version, session)
+            return await self._init_transactional_id(request, version, session)
         wanted = broker_pb2.InitProducerRequest()
         # Otherwise it gets a new producer id.
         if request.producer_id >= 0 and request.producer_epoch < PRODUCER_EPOCH_MAX:
@@ -68,7 +70,9 @@ class TransactionHandlers:
             return {"error_code": code_of(error)}
         return {"producer_id": response.producer_id, "producer_epoch": response.producer_epoch}
 
-    async def _begin(self, request: request_types.InitProducerId, version: int, session: KafkaSession) -> Response:
+    async def _init_transactional_id(
+        self, request: request_types.InitProducerId, version: int, session: KafkaSession
+    ) -> Response:
         begin = transactions_pb2.BeginTransactionRequest(id=request.transactional_id or "")
         timeout_ms = request.transaction_timeout_ms
         begin.timeout.FromMilliseconds(max(timeout_ms, TIMEOUT_MIN_MS) if timeout_ms > 0 else timeout_ms)
@@ -78,17 +82,19 @@ class TransactionHandlers:
             begun = await _init_transactional_producer(begin, session)
         except InvalidArgument as error:
             is_too_long = error.field == "timeout"
-            code = ErrorCode.INVALID_TRANSACTION_TIMEOUT if is_too_long else transaction_code(error)
+            code = ErrorCode.INVALID_TRANSACTION_TIMEOUT if is_too_long else transaction_error_code(error)
             return {"error_code": code}
         except RaftmqError as error:
-            return {"error_code": transaction_code(error, knows_fenced=version >= INIT_KNOWS_FENCED)}
+            return {"error_code": transaction_error_code(error, knows_fenced=version >= INIT_KNOWS_FENCED)}
         return {"producer_id": begun.producer_id, "producer_epoch": begun.producer_epoch}
 
     async def add_partitions_to_txn(
         self, request: request_types.AddPartitionsToTxn, version: int, session: KafkaSession
     ) -> Response:
         """Add either all of the partitions to the transaction, or none."""
-        enlist = transactions_pb2.EnlistRequest(transaction=transaction_of(request.transactional_id, request))
+        enlist = transactions_pb2.EnlistRequest(
+            transaction=build_transaction_identity(request.transactional_id, request)
+        )
         code = ErrorCode.NONE
         forbidden = set[str]()
         for topic in request.topics or ():
@@ -101,11 +107,11 @@ class TransactionHandlers:
             except PermissionDenied:
                 forbidden.add(topic.name)
             except RaftmqError as error:
-                code = transaction_code(error)
+                code = transaction_error_code(error)
         if forbidden:
             code = ErrorCode.OPERATION_NOT_ATTEMPTED
         elif code is ErrorCode.NONE:
-            code = await _enlist(enlist, version, session)
+            code = await _add_to_transaction(enlist, version, session)
         return {
             "topics": [
                 {
@@ -126,24 +132,24 @@ class TransactionHandlers:
         self, request: request_types.AddOffsetsToTxn, version: int, session: KafkaSession
     ) -> Response:
         enlist = transactions_pb2.EnlistRequest(
-            transaction=transaction_of(request.transactional_id, request), groups=[request.group_id]
+            transaction=build_transaction_identity(request.transactional_id, request), groups=[request.group_id]
         )
         try:
             session.authorize(rpc_methods.COMMIT_OFFSETS, groups_pb2.CommitOffsetsRequest(group=request.group_id))
         except RaftmqError as error:
-            return {"error_code": coordinator_code(error)}
-        return {"error_code": await _enlist(enlist, version, session)}
+            return {"error_code": coordinator_error_code(error)}
+        return {"error_code": await _add_to_transaction(enlist, version, session)}
 
     async def end_txn(self, request: request_types.EndTxn, version: int, session: KafkaSession) -> Response:
         end = transactions_pb2.EndTransactionRequest(
-            transaction=transaction_of(request.transactional_id, request),
+            transaction=build_transaction_identity(request.transactional_id, request),
             commit=request.committed,
             keep_epoch=version < NEW_EPOCH_FROM,
         )
         try:
             ended = await session.call(rpc_methods.END_TRANSACTION, end)
         except RaftmqError as error:
-            return {"error_code": transaction_code(error, knows_fenced=version >= KNOWS_FENCED)}
+            return {"error_code": transaction_error_code(error, knows_fenced=version >= KNOWS_FENCED)}
         return {"producer_id": ended.producer_id, "producer_epoch": ended.producer_epoch}
 
 
@@ -162,9 +168,9 @@ async def _init_transactional_producer(
     return await session.call(rpc_methods.BEGIN_TRANSACTION, begin)
 
 
-async def _enlist(enlist: transactions_pb2.EnlistRequest, version: int, session: KafkaSession) -> ErrorCode:
+async def _add_to_transaction(enlist: transactions_pb2.EnlistRequest, version: int, session: KafkaSession) -> ErrorCode:
     try:
         await session.call(rpc_methods.ENLIST, enlist)
     except RaftmqError as error:
-        return transaction_code(error, knows_fenced=version >= KNOWS_FENCED)
+        return transaction_error_code(error, knows_fenced=version >= KNOWS_FENCED)
     return ErrorCode.NONE

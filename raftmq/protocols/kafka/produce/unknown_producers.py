@@ -28,7 +28,7 @@ class ProducerKey(NamedTuple):
     epoch: int
 
 
-class _Rejection(NamedTuple):
+class _RejectedSequence(NamedTuple):
     sequence: int
     at_s: float
 
@@ -39,27 +39,27 @@ class UnknownProducers:
     """
 
     def __init__(self) -> None:
-        self._lowest: dict[ProducerKey, _Rejection] = {}
+        self._lowest_rejected_sequences: dict[ProducerKey, _RejectedSequence] = {}
 
     def may_resume(self, key: ProducerKey, sequence: int, now_s: float) -> bool:
         """Return whether a producer that the partition has no state for may resume at this sequence number.
 
         It may if it is retrying the lowest sequence that was rejected. Call this for every batch, in order of arrival.
         """
-        lowest = self._lowest.get(key)
+        lowest = self._lowest_rejected_sequences.get(key)
         if lowest is None or sequence > lowest.sequence:
             return False
-        self._lowest[key] = _Rejection(sequence, now_s)
+        self._lowest_rejected_sequences[key] = _RejectedSequence(sequence, now_s)
         return sequence == lowest.sequence
 
     def note_rejected(self, key: ProducerKey, sequence: int, now_s: float) -> None:
         """Record that a batch was rejected because the partition does not know its producer."""
-        lowest = self._lowest.get(key)
-        if lowest is None and len(self._lowest) >= PRODUCERS_MAX:
-            del self._lowest[next(iter(self._lowest))]
+        lowest = self._lowest_rejected_sequences.get(key)
+        if lowest is None and len(self._lowest_rejected_sequences) >= PRODUCERS_MAX:
+            del self._lowest_rejected_sequences[next(iter(self._lowest_rejected_sequences))]
         if lowest is None or sequence <= lowest.sequence or now_s - lowest.at_s >= ABANDONED_S:
-            self._lowest[key] = _Rejection(sequence, now_s)
+            self._lowest_rejected_sequences[key] = _RejectedSequence(sequence, now_s)
 
     def note_accepted(self, key: ProducerKey) -> None:
         """Forget the producer's rejected sequence, because the partition has accepted one of its batches."""
-        self._lowest.pop(key, None)
+        self._lowest_rejected_sequences.pop(key, None)

@@ -72,7 +72,7 @@ def offsets_by_type(
     return by_type
 
 
-def release_call(settings: QueueSettings, *, undelivered: bool = False) -> tuple[Any, Any]:
+def build_release_call(settings: QueueSettings, *, undelivered: bool = False) -> tuple[Any, Any]:
     """Return the method and the request that release records. Delivered ones count toward the delivery limit.
 
     A queue group that an operator has created may limit only failures. A release is then a failure without a delay.
@@ -94,7 +94,7 @@ async def acknowledge(
     method: Any
     request: Any
     if kind == AcknowledgeType.RELEASE:
-        method, request = release_call(group.settings)
+        method, request = build_release_call(group.settings)
     elif kind == AcknowledgeType.REJECT and (group.settings.at_end == "park" or group.settings.is_share):
         method = rpc_methods.PARK
         request = queue_pb2.ParkRequest(reason=REJECTED, error="the consumer rejected it")

@@ -20,7 +20,7 @@ from raftmq.errors import QueuePaused, RaftmqError
 from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.protocols.client_context import CALL_MS
-from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
+from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_configs import DELIVERY_COUNT_MAX, delivery_limit
 from raftmq.protocols.kafka.share.share_sessions import SharePartition
@@ -42,7 +42,7 @@ class Acquisition:
     def __init__(self, session: KafkaSession, queues: LocalQueues, worker: str) -> None:
         self._session = session
         self._queues = queues
-        self._worker = worker
+        self._worker_id = worker
         self.received: list[tuple[SharePartitionSource, queue_pb2.ReceiveResponse]] = []
         """The responses that have messages. After a wait, they can exceed the limits together."""
         self.errors: dict[SharePartition, RaftmqError] = {}
@@ -67,9 +67,11 @@ class Acquisition:
         if len(waiting) == 1:
             await self._receive(waiting[0], records, size, wait_ms)
             return
-        await self._wait(waiting, records, size, wait_ms)
+        await self._wait_for_first_delivery(waiting, records, size, wait_ms)
 
-    async def _wait(self, sources: Sequence[SharePartitionSource], records: int, size: int, wait_ms: int) -> None:
+    async def _wait_for_first_delivery(
+        self, sources: Sequence[SharePartitionSource], records: int, size: int, wait_ms: int
+    ) -> None:
         """Wait until a partition has delivered, or the calls have ended. The first partition always gets a call, which
         times the wait."""
         loop = asyncio.get_running_loop()
@@ -116,7 +118,7 @@ class Acquisition:
             partition=source.key.number,
             max_messages=records,
             max_bytes=size,
-            worker=self._worker,
+            worker=self._worker_id,
             no_forward=True,
             only_existing_group=True,
         )
@@ -132,7 +134,7 @@ class Acquisition:
                 self.received.append((source, response))
 
 
-def last_attempt(
+def first_at_delivery_limit(
     source: SharePartitionSource, messages: Sequence[queue_pb2.QueueMessage]
 ) -> queue_pb2.QueueMessage | None:
     """Return the first of `messages` that has reached the delivery limit after earlier deliveries, if there is one."""
@@ -146,16 +148,16 @@ def encode(source: SharePartitionSource, messages: Mapping[int, queue_pb2.QueueM
     ordered = [messages[offset] for offset in offsets]
     counts = [message.attempt for message in ordered]
     times = [message.append_time_ms for message in ordered]
-    by_log = has_time_of_append(source.topic.settings.kafka_settings)
+    by_log = uses_log_append_time(source.topic.settings.kafka_settings)
     batches = [
-        kafka_batch.write_records(
+        kafka_batch.encode_records_as_batch(
             offsets[begin],
             leader_epoch,
             [message.record for message in ordered[begin:end]],
             times[begin],
             by_log=by_log,
         )
-        for begin, end in _runs(offsets, times)
+        for begin, end in _consecutive_offset_runs(offsets, times)
     ]
     ranges = [
         {
@@ -163,12 +165,12 @@ def encode(source: SharePartitionSource, messages: Mapping[int, queue_pb2.QueueM
             "last_offset": offsets[end - 1],
             "delivery_count": min(counts[begin], DELIVERY_COUNT_MAX),
         }
-        for begin, end in _runs(offsets, counts)
+        for begin, end in _consecutive_offset_runs(offsets, counts)
     ]
     return {"records": batches, "acquired_records": ranges}
 
 
-def _runs(offsets: Sequence[int], values: Sequence[int]) -> Iterator[tuple[int, int]]:
+def _consecutive_offset_runs(offsets: Sequence[int], values: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield the positions at which each run of consecutive offsets with equal values begins and ends."""
     ends = [at for at in range(1, len(offsets)) if values[at] != values[at - 1] or offsets[at] != offsets[at - 1] + 1]
     return zip([0, *ends], [*ends, len(offsets)], strict=True)

@@ -15,11 +15,16 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.each_partition import map_partitions
-from raftmq.protocols.kafka.groups.group_coordinators import GroupName, authorized_group
+from raftmq.protocols.kafka.groups.group_coordinators import AuthorizedGroupName, authorize_group_call
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers, ShareMembership, assignment_of
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore, check_name
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error, share_partition_error
+from raftmq.protocols.kafka.wire.errors import (
+    ErrorCode,
+    GroupError,
+    share_group_error_fields,
+    share_partition_error_fields,
+)
 from raftmq.v1 import groups_pb2, queue_pb2
 
 if TYPE_CHECKING:
@@ -44,11 +49,11 @@ class ShareAdminHandlers:
         for name in sorted(self._store.image.share_groups):
             with suppress(GroupError):
                 if session.may_see(Resource.GROUP, name):
-                    state = _state(self._members.membership(GroupName(name)))
+                    state = _group_state_name(self._members.membership(AuthorizedGroupName(name)))
                     groups.append({"group_id": name, "protocol_type": SHARE, "group_state": state, "group_type": SHARE})
         return groups
 
-    async def try_delete(self, name: GroupName, session: KafkaSession) -> bool:
+    async def try_delete(self, name: AuthorizedGroupName, session: KafkaSession) -> bool:
         """Delete a share group, or return False if there is none. This can raise GroupError and RaftmqError."""
         if not self._store.get(name).exists or self._members.is_consumer_group(name):
             return False
@@ -69,7 +74,7 @@ class ShareAdminHandlers:
                 operations = authorized_operations(session, Resource.GROUP, name, requested=requested)
                 groups.append({"group_id": name, "authorized_operations": operations, **described})
             except GroupError as error:
-                groups.append({"group_id": name, **share_group_error(error)})
+                groups.append({"group_id": name, **share_group_error_fields(error)})
         return {"groups": groups}
 
     # -- offsets -----------------------------------------------------------------------------------------------------
@@ -80,12 +85,14 @@ class ShareAdminHandlers:
         groups: list[Response] = []
         async for group in iterate_with_pauses(request.groups):
             try:
-                groups.append({"group_id": group.group_id, "topics": await self._offsets(group, session)})
+                groups.append(
+                    {"group_id": group.group_id, "topics": await self._describe_group_offsets(group, session)}
+                )
             except GroupError as error:
-                groups.append({"group_id": group.group_id, **share_group_error(error)})
+                groups.append({"group_id": group.group_id, **share_group_error_fields(error)})
         return {"groups": groups}
 
-    async def _offsets(
+    async def _describe_group_offsets(
         self, group: request_types.DescribeShareGroupOffsetsGroup, session: KafkaSession
     ) -> list[Response]:
         name = _require_describable(group.group_id, session)
@@ -94,7 +101,7 @@ class ShareAdminHandlers:
 
         def has_offset(topic: str, partition: int) -> bool:
             exists = topic in present and 0 <= partition < len(topic_records[topic].partitions)
-            return exists and self._members.is_initialized(name, topic, partition)
+            return exists and self._members.has_start_offset(name, topic, partition)
 
         async def describe(topic: str, partition: int) -> Response:
             if not session.may_see(Resource.TOPIC, topic):
@@ -105,7 +112,7 @@ class ShareAdminHandlers:
             try:
                 (counts,) = (await session.call(rpc_methods.DESCRIBE_GROUP, request)).partitions
             except RaftmqError as error:
-                return {"partition_index": partition, **share_partition_error(error)}
+                return {"partition_index": partition, **share_partition_error_fields(error)}
             lag = counts.ready + counts.waiting + counts.leased + counts.delayed + counts.unseen
             return {"partition_index": partition, "start_offset": counts.lowest_unfinished, "lag": lag}
 
@@ -120,7 +127,7 @@ class ShareAdminHandlers:
             )
         ]
         topics = everything if group.topics is None else group.topics
-        return self._with_ids(await map_partitions(topics, "partitions", describe, name="topic_name"), session)
+        return self._with_topic_ids(await map_partitions(topics, "partitions", describe, name="topic_name"), session)
 
     async def alter_offsets(
         self, request: request_types.AlterShareGroupOffsets, _version: int, session: KafkaSession
@@ -140,7 +147,7 @@ class ShareAdminHandlers:
                 if sought.HasField("error"):
                     raise grpc_status.from_message(sought.error)
             except RaftmqError as error:
-                failure = share_partition_error(error, is_visible=session.may_see(Resource.TOPIC, topic))
+                failure = share_partition_error_fields(error, is_visible=session.may_see(Resource.TOPIC, topic))
                 return {"partition_index": partition.partition_index, **failure}
             if topic in group.initialized:
                 group.initialized[topic].add(partition.partition_index)
@@ -148,9 +155,12 @@ class ShareAdminHandlers:
 
         try:
             check_name(request.group_id)
-            name = authorized_group(rpc_methods.SET_GROUP, queue_pb2.SetGroupRequest(group=request.group_id), session)
+            name = authorize_group_call(
+                rpc_methods.SET_GROUP, queue_pb2.SetGroupRequest(group=request.group_id), session
+            )
             topics = {
-                topic.topic_name: self._rejection(name, topic.topic_name, session) for topic in request.topics or ()
+                topic.topic_name: self._add_topic_rejection(name, topic.topic_name, session)
+                for topic in request.topics or ()
             }
             denied = {topic: error for topic, error in topics.items() if error is not None}
             group = self._members.membership(name, creates=True)
@@ -161,10 +171,10 @@ class ShareAdminHandlers:
                     group.initialized[created] = set()
                 responses = await map_partitions(request.topics, "partitions", seek, name="topic_name")
         except (GroupError, RaftmqError) as error:
-            return share_group_error(error)
-        return {"responses": self._with_ids(responses, session)}
+            return share_group_error_fields(error)
+        return {"responses": self._with_topic_ids(responses, session)}
 
-    def _rejection(self, name: GroupName, topic: str, session: KafkaSession) -> RaftmqError | None:
+    def _add_topic_rejection(self, name: AuthorizedGroupName, topic: str, session: KafkaSession) -> RaftmqError | None:
         """Return why the client cannot add `topic` to a share group, or None if it can."""
         try:
             session.authorize(rpc_methods.SET_GROUP, queue_pb2.SetGroupRequest(topic=topic, group=name))
@@ -182,7 +192,7 @@ class ShareAdminHandlers:
         try:
             delete = groups_pb2.DeleteConsumerGroupRequest(group=request.group_id)
             _require_describable(request.group_id, session)
-            name = authorized_group(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
+            name = authorize_group_call(rpc_methods.DELETE_CONSUMER_GROUP, delete, session)
             group = self._members.membership(name)
             async with group.lock:
                 group.expect_empty()
@@ -191,20 +201,20 @@ class ShareAdminHandlers:
                     responses.append({"topic_name": topic.topic_name, **failure})
                 await self._store.refresh()
         except (GroupError, RaftmqError) as error:
-            return share_group_error(error)
-        return {"responses": self._with_ids(responses, session)}
+            return share_group_error_fields(error)
+        return {"responses": self._with_topic_ids(responses, session)}
 
-    async def _delete_offsets(self, name: GroupName, topic: str, session: KafkaSession) -> Response:
+    async def _delete_offsets(self, name: AuthorizedGroupName, topic: str, session: KafkaSession) -> Response:
         if session.may_see(Resource.TOPIC, topic) and topic not in self._store.queue_groups(name):
             message = "the share group has no offsets for this topic"
             return {"error_code": ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "error_message": message}
         try:
             await self._store.delete_queue_group(name, topic, session)
         except RaftmqError as error:
-            return share_partition_error(error, is_visible=session.may_see(Resource.TOPIC, topic))
+            return share_partition_error_fields(error, is_visible=session.may_see(Resource.TOPIC, topic))
         return {}
 
-    def _with_ids(self, topics: list[Response], session: KafkaSession) -> list[Response]:
+    def _with_topic_ids(self, topics: list[Response], session: KafkaSession) -> list[Response]:
         def id_of(name: str) -> UUID:
             topic = self._store.image.topics.get(name)
             return UUID(int=topic.topic_id if topic and session.may_see(Resource.TOPIC, name) else 0)
@@ -212,20 +222,20 @@ class ShareAdminHandlers:
         return [{**topic, "topic_id": id_of(topic["topic_name"])} for topic in topics]
 
 
-def _require_describable(name: str, session: KafkaSession) -> GroupName:
+def _require_describable(name: str, session: KafkaSession) -> AuthorizedGroupName:
     if not session.may_see(Resource.GROUP, name):
         raise GroupError(ErrorCode.GROUP_AUTHORIZATION_FAILED)
-    return GroupName(name)
+    return AuthorizedGroupName(name)
 
 
-def _state(group: ShareMembership) -> str:
+def _group_state_name(group: ShareMembership) -> str:
     group.expire()
     return "Stable" if group.members else "Empty"
 
 
 def _describe_group(group: ShareMembership, session: KafkaSession) -> Mapping[str, Any]:
     return {
-        "group_state": _state(group),
+        "group_state": _group_state_name(group),
         "group_epoch": group.epoch,
         "assignment_epoch": group.epoch,
         "assignor_name": "simple",

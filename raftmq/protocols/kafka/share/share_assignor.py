@@ -28,24 +28,26 @@ class Subscriptions:
 
     def __init__(self) -> None:
         self._subscribers: dict[str, list[str]] = {}
-        self._members = 0
+        self._subscribed_member_count = 0
 
     def add(self, member_id: str, topics: Collection[str]) -> None:
-        self._members += bool(topics)
+        self._subscribed_member_count += bool(topics)
         for topic in topics:
             insort(self._subscribers.setdefault(topic, []), member_id)
 
     def remove(self, member_id: str, topics: Collection[str]) -> None:
-        self._members -= bool(topics)
+        self._subscribed_member_count -= bool(topics)
         for topic in topics:
             subscribers = self._subscribers[topic]
             del subscribers[bisect_left(subscribers, member_id)]
             if not subscribers:
                 del self._subscribers[topic]
 
-    def assign(self, member_id: str, topics: Sequence[TopicRecord]) -> list[AssignedTopic]:
+    def assignment_of(self, member_id: str, topics: Sequence[TopicRecord]) -> list[AssignedTopic]:
         """Return a member's partitions. `topics` are the existing ones that it subscribes to, sorted by name."""
-        is_uniform = all(len(subscribers) == self._members for subscribers in self._subscribers.values())
+        is_uniform = all(
+            len(subscribers) == self._subscribed_member_count for subscribers in self._subscribers.values()
+        )
         total = sum(len(topic.partitions) for topic in topics)
         first = 0
         assigned = []

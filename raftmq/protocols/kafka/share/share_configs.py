@@ -66,18 +66,18 @@ def check(name: str, value: str | None) -> None:
         raise InvalidArgument(f"{name} must be earliest, latest, or a duration such as by_duration:PT12H")
 
 
-def values_of(group: ShareGroupSet) -> dict[str, str]:
+def explicit_configs(group: ShareGroupSet) -> dict[str, str]:
     """Return the configs that have been set."""
     return {config.name: config.value for config in group.configs}
 
 
-def value_of(group: ShareGroupSet, name: str) -> str:
-    return values_of(group).get(name, DEFAULTS[name])
+def config_or_default(group: ShareGroupSet, name: str) -> str:
+    return explicit_configs(group).get(name, DEFAULTS[name])
 
 
-def reset_duration_ms(group: ShareGroupSet) -> int | None:
+def offset_reset_duration_ms(group: ShareGroupSet) -> int | None:
     """Return how far in the past new queue groups start, or None unless the group uses ``by_duration``."""
-    match = _DURATION.fullmatch(value_of(group, OFFSET_RESET))
+    match = _DURATION.fullmatch(config_or_default(group, OFFSET_RESET))
     return match and int(sum(float(part or 0) * unit for part, unit in zip(match.groups(), _UNITS_MS, strict=True)))
 
 
@@ -130,7 +130,7 @@ def describe(
     group: ShareGroupSet, defaults: Mapping[str, str], queue_groups: Collection[QueueSettings]
 ) -> list[dict[str, Any]]:
     """Return the configs that are in force for a share group as the entries of a DescribeConfigs response."""
-    values = values_of(group)
+    values = explicit_configs(group)
     values |= {
         name: value
         for name, value in _effective_configs(queue_groups).items()

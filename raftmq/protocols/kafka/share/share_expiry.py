@@ -19,7 +19,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import ClientContext
-from raftmq.protocols.kafka.groups.group_coordinators import GroupName
+from raftmq.protocols.kafka.groups.group_coordinators import AuthorizedGroupName
 from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore
 from raftmq.protocols.kafka.wire.errors import GroupError
@@ -40,14 +40,14 @@ class ShareGroupExpiry:
     ) -> None:
         self._members = members
         self._store = store
-        self._node = node.with_node_permissions(privileged_calls.SHARE_GROUP_EXPIRY)
+        self._privileged_context = node.with_node_permissions(privileged_calls.SHARE_GROUP_EXPIRY)
         self._retention_ms = retention_ms
-        self._step_ms = min(max(retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
+        self._check_interval_ms = min(max(retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
 
     async def run(self) -> None:
         empty: dict[str, tuple[Term, int]] = {}
         while self._retention_ms:
-            await asyncio.sleep(self._step_ms / 1000)
+            await asyncio.sleep(self._check_interval_ms / 1000)
             before = empty
             empty = {}
             image = self._store.image
@@ -55,7 +55,7 @@ class ShareGroupExpiry:
                 sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()
             ):
                 with suppress(GroupError, RaftmqError):  # it has members or another coordinator, or is unavailable
-                    group = self._members.membership(GroupName(name))
+                    group = self._members.membership(AuthorizedGroupName(name))
                     async with group.lock:
                         group.expect_empty()
                         empty[name] = group.term, group.epoch
@@ -70,10 +70,10 @@ class ShareGroupExpiry:
         for topic, queue_group in self._store.queue_groups(name).items():
             if queue_group.settings.is_share:
                 request = queue_pb2.DescribeGroupRequest(topic=topic, group=name)
-                partitions = (await self._node.call(rpc_methods.DESCRIBE_GROUP, request)).partitions
+                partitions = (await self._privileged_context.call(rpc_methods.DESCRIBE_GROUP, request)).partitions
                 deliveries += sum(counts.acked + counts.retried + counts.dropped for counts in partitions)
                 is_needed |= queue_group.settings.paused or any(counts.leased or counts.parked for counts in partitions)
-        idle_ms = 0 if is_needed or deliveries != group.deliveries else group.idle_ms + self._step_ms
+        idle_ms = 0 if is_needed or deliveries != group.deliveries else group.idle_ms + self._check_interval_ms
         if idle_ms < self._retention_ms:
             if (aged := replace(group, idle_ms=idle_ms, deliveries=deliveries)) != group:
                 await self._store.try_replace(group, aged)

@@ -20,8 +20,8 @@ from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.receive import BYTES_MAX
-from raftmq.node.queues.orphaned_leases import share_worker
-from raftmq.protocols.kafka.groups.group_coordinators import authorized_member
+from raftmq.node.queues.orphaned_leases import share_member_worker_name
+from raftmq.protocols.kafka.groups.group_coordinators import authorize_membership
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_acknowledgements import (
@@ -30,7 +30,12 @@ from raftmq.protocols.kafka.share.share_acknowledgements import (
     acknowledge,
     offsets_by_type,
 )
-from raftmq.protocols.kafka.share.share_acquisition import Acquisition, SharePartitionSource, encode, last_attempt
+from raftmq.protocols.kafka.share.share_acquisition import (
+    Acquisition,
+    SharePartitionSource,
+    encode,
+    first_at_delivery_limit,
+)
 from raftmq.protocols.kafka.share.share_members import check_member_id
 from raftmq.protocols.kafka.share.share_sessions import (
     CLOSE,
@@ -42,7 +47,12 @@ from raftmq.protocols.kafka.share.share_sessions import (
     ShareSessions,
 )
 from raftmq.protocols.kafka.share.share_store import check_name
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error, share_partition_error
+from raftmq.protocols.kafka.wire.errors import (
+    ErrorCode,
+    GroupError,
+    share_group_error_fields,
+    share_partition_error_fields,
+)
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:
@@ -73,32 +83,34 @@ class ShareFetchHandlers:
         try:
             if request.share_session_epoch == OPEN:
                 raise GroupError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "only ShareFetch can open a share session")
-            share = self._session(request, session)
+            share = self._open_or_resume_session(request, session)
         except (GroupError, RaftmqError) as error:
-            return share_group_error(error)
+            return share_group_error_fields(error)
         results: _Results = defaultdict(dict)
-        await self._acknowledge_all(share, request, _without_quotas(session), results, "")
-        if session.is_metered:
+        await self._start_acknowledgements(share, request, _without_quotas(session), results, "")
+        if session.is_subject_to_quota:
             await session.charge_request(rpc_methods.ACK, 0)
         return await self._respond(share, request, results)
 
     async def fetch(self, request: request_types.ShareFetch, _version: int, session: KafkaSession) -> Response:
         try:
-            _check(request)
-            share = self._session(request, session)
-            self._update_partitions(share, request)
+            _validate_share_fetch(request)
+            share = self._open_or_resume_session(request, session)
+            self._update_session_partitions(share, request)
         except (GroupError, RaftmqError) as error:
-            return share_group_error(error)
+            return share_group_error_fields(error)
         results: _Results = defaultdict(dict)
         calls = _without_quotas(session)
-        is_metered = session.is_metered
-        acknowledging = self._acknowledge_all(share, request, calls, results, "acknowledge_")
-        if request.max_wait_ms <= 0 or not _only_accepts(request):  # otherwise they share a log entry with the lease
+        is_metered = session.is_subject_to_quota
+        acknowledging = self._start_acknowledgements(share, request, calls, results, "acknowledge_")
+        if request.max_wait_ms <= 0 or not _has_only_accept_acks(
+            request
+        ):  # otherwise they share a log entry with the lease
             await acknowledging
         if is_metered:
             await session.charge_request(rpc_methods.RECEIVE, 0)
         if request.share_session_epoch != CLOSE and request.max_records > 0:
-            size = await self._acquire(share, request, calls, results)
+            size = await self._acquire_records(share, request, calls, results)
             if is_metered:
                 session.calls.quotas.charge_response(session.quota_principal, rpc_methods.RECEIVE, size)
         await acknowledging
@@ -106,18 +118,18 @@ class ShareFetchHandlers:
 
     # -- sessions ----------------------------------------------------------------------------------------------------
 
-    def _session(self, request: _Request, session: KafkaSession) -> ShareSession:
+    def _open_or_resume_session(self, request: _Request, session: KafkaSession) -> ShareSession:
         check_name(request.group_id or "")
         check_member_id(request.member_id)
-        group = authorized_member(request.group_id or "", session)
+        group = authorize_membership(request.group_id or "", session)
         member_id = request.member_id or ""
         if request.share_session_epoch != OPEN:
             return self._sessions.resume(group, member_id, request.share_session_epoch, session)
-        if _acknowledgements(request):
+        if _acks_by_partition(request):
             raise GroupError(ErrorCode.INVALID_REQUEST, "the first request of a share session cannot acknowledge")
         return self._sessions.open(group, member_id, session)
 
-    def _update_partitions(self, share: ShareSession, request: request_types.ShareFetch) -> None:
+    def _update_session_partitions(self, share: ShareSession, request: request_types.ShareFetch) -> None:
         for topic in request.topics or ():
             for partition in topic.partitions or ():
                 share.partitions[SharePartition(topic.topic_id.int, partition.partition_index)] = None
@@ -137,7 +149,7 @@ class ShareFetchHandlers:
             topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
         image = self._view.image
         group_records = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
-        configured = share_configs.value_of(share_group(image, share.group), share_configs.LOCK_DURATION)
+        configured = share_configs.config_or_default(share_group(image, share.group), share_configs.LOCK_DURATION)
         return {
             "acquisition_lock_timeout_ms": min(
                 (group.settings.lease_ms for group in group_records if group), default=int(configured)
@@ -145,13 +157,15 @@ class ShareFetchHandlers:
             "responses": [{"topic_id": UUID(int=at), "partitions": partitions} for at, partitions in topics.items()],
         }
 
-    def _source(self, share: ShareSession, key: SharePartition, session: KafkaSession) -> SharePartitionSource:
+    def _resolve_partition(
+        self, share: ShareSession, key: SharePartition, session: KafkaSession
+    ) -> SharePartitionSource:
         """Look up a partition of a request. Raise GroupError unless the client can consume it on this node."""
         image = self._view.image
         topic = image.topic_by_id(key.topic_id)
         if topic is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_ID)
-        if session.calls.checks_callers:
+        if session.calls.has_access_checks:
             request = queue_pb2.ReceiveRequest(topic=topic.name, group=share.group)
             if not session.may(rpc_methods.RECEIVE, request):
                 raise GroupError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
@@ -166,7 +180,7 @@ class ShareFetchHandlers:
 
     # -- acknowledging -----------------------------------------------------------------------------------------------
 
-    def _acknowledge_all(
+    def _start_acknowledgements(
         self, share: ShareSession, request: _Request, session: KafkaSession, results: _Results, prefix: str
     ) -> Awaitable[object]:
         """Start to apply the acknowledgements of a request. `prefix` precedes the names of their fields in `results`.
@@ -175,7 +189,7 @@ class ShareFetchHandlers:
         """
 
         def fail(key: SharePartition, error: GroupError | RaftmqError) -> None:
-            results[key].update({prefix + name: value for name, value in share_partition_error(error).items()})
+            results[key].update({prefix + name: value for name, value in share_partition_error_fields(error).items()})
 
         async def apply(source: SharePartitionSource, term: Term, kind: int, tokens: dict[int, bytes]) -> None:
             is_kept = kind == AcknowledgeType.RENEW
@@ -190,11 +204,11 @@ class ShareFetchHandlers:
                 self._track_acquired(share, source, term, tokens, source.queue_group.settings.lease_ms)
 
         calls = []
-        for key, batches in _acknowledgements(request).items():
+        for key, batches in _acks_by_partition(request).items():
             results.setdefault(key, {})
             try:
-                source = self._source(share, key, session)
-                acquired = share.acquired.get(key) or _none_acquired(source, Term(0))
+                source = self._resolve_partition(share, key, session)
+                acquired = share.acquired.get(key) or _empty_acquired_records(source, Term(0))
                 by_type = offsets_by_type(batches, acquired.tokens, may_renew=request.is_renew_ack)
                 for kind, offsets in by_type.items():
                     calls.append(apply(source, acquired.term, kind, acquired.take(offsets)))
@@ -204,22 +218,22 @@ class ShareFetchHandlers:
 
     # -- acquiring ---------------------------------------------------------------------------------------------------
 
-    async def _acquire(
+    async def _acquire_records(
         self, share: ShareSession, request: request_types.ShareFetch, session: KafkaSession, results: _Results
     ) -> int:
         """Lease records and add them to `results`. Return their size in bytes."""
         sources = []
         for key in share.partitions:
             try:
-                sources.append(self._source(share, key, session))
+                sources.append(self._resolve_partition(share, key, session))
             except GroupError as error:
-                results[key].update(share_partition_error(error))
+                results[key].update(share_partition_error_fields(error))
         share.turn += 1
         first = share.turn % max(1, len(sources))
         room = self._sessions.acquirable_count(share, 1 if share.expects_last_attempt else request.max_records)
         size = min(max(request.max_bytes, 1), BYTES_MAX)
         wait_ms = min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
-        acquisition = Acquisition(session, self._view.queues, share_worker(share.member_id))
+        acquisition = Acquisition(session, self._view.queues, share_member_worker_name(share.member_id))
         try:
             if room > 0:
                 await acquisition.run(sources[first:] + sources[:first], room, size, wait_ms)
@@ -228,7 +242,7 @@ class ShareFetchHandlers:
                 self._release_messages(share, source, response.messages)
             raise
         for key, failure in acquisition.errors.items():
-            results[key].update(share_partition_error(failure))
+            results[key].update(share_partition_error_fields(failure))
         if room <= 0 or len(acquisition.errors) == len(sources):
             await asyncio.sleep(min(wait_ms, IDLE_MS) / 1000)
         return self._deliver(share, acquisition, room, size, results)
@@ -239,7 +253,7 @@ class ShareFetchHandlers:
         A record is delivered alone on its last attempt. If it crashes its consumer, it then takes no others with it.
         """
         leased = [(source, response, response.messages[:]) for source, response in acquisition.received]
-        alone = next(filter(None, (last_attempt(source, messages) for source, _, messages in leased)), None)
+        alone = next(filter(None, (first_at_delivery_limit(source, messages) for source, _, messages in leased)), None)
         share.expects_last_attempt = alone is not None
         sent = 0
         for source, response, messages in leased:
@@ -265,7 +279,7 @@ class ShareFetchHandlers:
     def _track_acquired(
         self, share: ShareSession, source: SharePartitionSource, term: Term, tokens: dict[int, bytes], lease_ms: int
     ) -> None:
-        self._sessions.add_acquired(share, source.key, _none_acquired(source, term), tokens, lease_ms)
+        self._sessions.add_acquired(share, source.key, _empty_acquired_records(source, term), tokens, lease_ms)
 
     def _release_messages(
         self, share: ShareSession, source: SharePartitionSource, messages: Sequence[queue_pb2.QueueMessage]
@@ -275,18 +289,18 @@ class ShareFetchHandlers:
             self._sessions.release(share, source.topic.name, source.queue_group, tokens, undelivered=True)
 
 
-def _none_acquired(source: SharePartitionSource, term: Term) -> AcquiredRecords:
+def _empty_acquired_records(source: SharePartitionSource, term: Term) -> AcquiredRecords:
     return AcquiredRecords(source.topic.name, source.raft_group, source.queue_group, term)
 
 
-def _check(request: request_types.ShareFetch) -> None:
+def _validate_share_fetch(request: request_types.ShareFetch) -> None:
     if request.share_acquire_mode not in ACQUIRE_MODES:
         raise GroupError(ErrorCode.INVALID_REQUEST, f"share acquire mode {request.share_acquire_mode} is not supported")
     if request.is_renew_ack and any((request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records)):
         raise GroupError(ErrorCode.INVALID_REQUEST, "a request that renews locks must not fetch: its limits must be 0")
 
 
-def _acknowledgements(request: _Request) -> _Acknowledgements:
+def _acks_by_partition(request: _Request) -> _Acknowledgements:
     return {
         SharePartition(topic.topic_id.int, partition.partition_index): partition.acknowledgement_batches
         for topic in request.topics or ()
@@ -295,14 +309,14 @@ def _acknowledgements(request: _Request) -> _Acknowledgements:
     }
 
 
-def _only_accepts(request: _Request) -> bool:
-    batches = (batch for batches in _acknowledgements(request).values() for batch in batches)
+def _has_only_accept_acks(request: _Request) -> bool:
+    batches = (batch for batches in _acks_by_partition(request).values() for batch in batches)
     return all(set(batch.acknowledge_types or ()) == {AcknowledgeType.ACCEPT} for batch in batches)
 
 
 def _without_quotas(session: KafkaSession) -> KafkaSession:
     """Return the client's context without its quotas, which the caller applies itself."""
-    if not session.is_metered:
+    if not session.is_subject_to_quota:
         return session
     unmetered = copy(session)
     unmetered.has_quota = False

@@ -21,13 +21,17 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
 from raftmq.node.scheduling.scheduler import Extension
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_member
+from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import (
+    AuthorizedGroupName,
+    GroupCoordinators,
+    authorize_membership,
+)
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_assignor import AssignedTopic, Subscriptions
 from raftmq.protocols.kafka.share.share_store import CHANGE_WITHIN_MS, ShareGroupStore, check_name
-from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error_fields
 from raftmq.v1 import groups_pb2, queue_pb2
 
 if TYPE_CHECKING:
@@ -114,14 +118,14 @@ class ShareMemberHandlers:
     """Handles ShareGroupHeartbeat, and keeps the members of the share groups that this node coordinates."""
 
     def __init__(
-        self, view: MetadataView, coordinators: GroupCoordinators, classic: GroupHandlers, store: ShareGroupStore
+        self, view: MetadataView, coordinators: GroupCoordinators, classic: ClassicGroupHandlers, store: ShareGroupStore
     ) -> None:
         self._view = view
         self._coordinators = coordinators
-        self._classic = classic
+        self._classic_handlers = classic
         self._store = store
         self._groups: dict[str, ShareMembership] = {}
-        self._terms: dict[GroupId | None, tuple[Term, float]] = {}
+        self._coordinator_terms: dict[GroupId | None, tuple[Term, float]] = {}
         """The latest term in which this node led each coordinator partition, and when it was first noticed."""
 
     def sweep(self) -> None:
@@ -139,18 +143,18 @@ class ShareMemberHandlers:
 
     def _term_began_at(self, name: str, term: Term) -> float:
         at = self._coordinators.group_id(name)
-        if at not in self._terms or self._terms[at][0] != term:
-            self._terms[at] = term, _loop_time()
-        return self._terms[at][1]
+        if at not in self._coordinator_terms or self._coordinator_terms[at][0] != term:
+            self._coordinator_terms[at] = term, _loop_time()
+        return self._coordinator_terms[at][1]
 
-    def is_consumer_group(self, name: GroupName) -> bool:
+    def is_consumer_group(self, name: AuthorizedGroupName) -> bool:
         """Return whether a consumer group has this name. Raise GroupError unless this node is the coordinator.
 
         If both kinds of group were created at the same moment, the name belongs to the consumer group.
         """
-        return self._coordinators.find_group(name) is not None or bool(self._classic.group(name).members)
+        return self._coordinators.find_group(name) is not None or bool(self._classic_handlers.group(name).members)
 
-    def membership(self, name: GroupName, *, creates: bool = False) -> ShareMembership:
+    def membership(self, name: AuthorizedGroupName, *, creates: bool = False) -> ShareMembership:
         """Return the members of a share group. Raise GroupError if this node is not its coordinator, or if the group is
         missing and the caller does not create it.
         """
@@ -165,7 +169,7 @@ class ShareMemberHandlers:
             if not creates:
                 raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no share group {name}")
         if group is None or group.term != term:
-            interval_s = int(share_configs.value_of(record, share_configs.HEARTBEAT_INTERVAL)) / 1000
+            interval_s = int(share_configs.config_or_default(record, share_configs.HEARTBEAT_INTERVAL)) / 1000
             complete_at = self._term_began_at(name, term) + 2 * interval_s
             group = self._groups[name] = ShareMembership(
                 term, complete_at if record.exists else 0.0, self._coordinators.extension_s
@@ -176,10 +180,10 @@ class ShareMemberHandlers:
         self, request: request_types.ShareGroupHeartbeat, _version: int, session: KafkaSession
     ) -> Response:
         try:
-            _check(request)
-            name = authorized_member(request.group_id, session)
+            _validate_heartbeat(request)
+            name = authorize_membership(request.group_id, session)
             group = self.membership(name, creates=request.member_epoch == JOIN)
-            member = _member(group, request, session)
+            member = _find_or_create_member(group, request, session)
             if request.member_epoch == LEAVE:
                 group.remove(request.member_id)
                 return {"member_id": request.member_id, "member_epoch": LEAVE}
@@ -189,20 +193,27 @@ class ShareMemberHandlers:
             record = self._store.get(name)
             member.quota_principal = session.quota_principal
             member.last_seen_at = _loop_time()
-            member.expires_at = _loop_time() + int(share_configs.value_of(record, share_configs.SESSION_TIMEOUT)) / 1000
+            member.expires_at = (
+                _loop_time() + int(share_configs.config_or_default(record, share_configs.SESSION_TIMEOUT)) / 1000
+            )
             group.put(request.member_id, member, sorted({sys.intern(topic) for topic in topics}))
-            await self._assign(name, group, request.member_id, member, session)
+            await self._assign_partitions(name, group, request.member_id, member, session)
         except (GroupError, RaftmqError) as error:
-            return share_group_error(error)
+            return share_group_error_fields(error)
         return {
             "member_id": request.member_id,
             "member_epoch": member.epoch,
-            "heartbeat_interval_ms": int(share_configs.value_of(record, share_configs.HEARTBEAT_INTERVAL)),
+            "heartbeat_interval_ms": int(share_configs.config_or_default(record, share_configs.HEARTBEAT_INTERVAL)),
             "assignment": assignment_of(member.assigned),
         }
 
-    async def _assign(
-        self, name: GroupName, group: ShareMembership, member_id: str, member: ShareMember, session: KafkaSession
+    async def _assign_partitions(
+        self,
+        name: AuthorizedGroupName,
+        group: ShareMembership,
+        member_id: str,
+        member: ShareMember,
+        session: KafkaSession,
     ) -> None:
         """Give the member its share of the partitions, and raise its epoch if that changes anything."""
         try:
@@ -222,19 +233,19 @@ class ShareMemberHandlers:
             for topic_name in member.subscribed
             if topic_name in present and (topic := self._store.topic(topic_name))
         ]
-        assigned = group.subscriptions.assign(member_id, topics)
+        assigned = group.subscriptions.assignment_of(member_id, topics)
         if member.epoch == JOIN or assigned != member.assigned:
             group.epoch += 1
             member.epoch = group.epoch
         member.assigned = assigned
 
-    def is_initialized(self, name: GroupName, topic: str, partition: int) -> bool:
+    def has_start_offset(self, name: AuthorizedGroupName, topic: str, partition: int) -> bool:
         """Return whether a partition of one of the group's topics has a start offset. See ``ShareMembership``."""
         group = self._groups.get(name)
         return group is None or topic not in group.initialized or partition in group.initialized[topic]
 
     async def add_topics(
-        self, name: GroupName, group: ShareMembership, topics: Sequence[str], session: KafkaSession
+        self, name: AuthorizedGroupName, group: ShareMembership, topics: Sequence[str], session: KafkaSession
     ) -> Collection[str]:
         """Create the group and its missing queue groups, at the configured start, and return the topics of those. The
         caller holds the group's lock.
@@ -243,7 +254,7 @@ class ShareMemberHandlers:
         earliest offset, so that nothing is skipped.
         """
         created = await self._store.add_topics(name, topics, session)
-        if created and (duration_ms := share_configs.reset_duration_ms(self._store.get(name))) is not None:
+        if created and (duration_ms := share_configs.offset_reset_duration_ms(self._store.get(name))) is not None:
             group.starts_ms |= dict.fromkeys(created, max(0, self._view.local_partitions.wall_ms() - duration_ms))
         for topic, start_ms in list(group.starts_ms.items()):
             if topic in self._store.queue_groups(name):
@@ -257,7 +268,7 @@ class ShareMemberHandlers:
         return created
 
 
-def _check(request: request_types.ShareGroupHeartbeat) -> None:
+def _validate_heartbeat(request: request_types.ShareGroupHeartbeat) -> None:
     check_name(request.group_id)
     check_member_id(request.member_id)
     topics = request.subscribed_topic_names or ()
@@ -272,7 +283,9 @@ def _check(request: request_types.ShareGroupHeartbeat) -> None:
         )
 
 
-def _member(group: ShareMembership, request: request_types.ShareGroupHeartbeat, session: KafkaSession) -> ShareMember:
+def _find_or_create_member(
+    group: ShareMembership, request: request_types.ShareGroupHeartbeat, session: KafkaSession
+) -> ShareMember:
     """Return the member that has sent a heartbeat, or a new one if it joins. Raise GroupError if it is not accepted."""
     member = group.members.get(request.member_id)
     if request.member_epoch == JOIN:

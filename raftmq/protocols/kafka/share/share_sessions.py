@@ -17,12 +17,12 @@ from typing import NamedTuple
 from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import RaftmqError
-from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.session import KafkaSession
-from raftmq.protocols.kafka.share.share_acknowledgements import release_call
+from raftmq.protocols.kafka.share.share_acknowledgements import build_release_call
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 
 OPEN, CLOSE = 0, -1
@@ -112,8 +112,8 @@ class ShareSessions:
         self._budget = budget
         self._sessions: dict[tuple[str, str, str], ShareSession] = {}
         self._bytes = 0
-        self._releases = BackgroundTasks("share-release", log_bug)
-        self._timer: asyncio.TimerHandle | None = None
+        self._release_tasks = BackgroundTasks("share-release", log_task_failure)
+        self._leader_check_timer: asyncio.TimerHandle | None = None
         self.is_stopping = False
         """Whether the node is shutting down. The records that it releases then do not count as delivered."""
 
@@ -156,12 +156,12 @@ class ShareSessions:
 
     async def stop(self, grace_s: float) -> None:
         """Wait for the releases of the sessions that have ended."""
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._leader_check_timer is not None:
+            self._leader_check_timer.cancel()
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                await self._releases.wait()
-        await self._releases.close()
+                await self._release_tasks.wait()
+        await self._release_tasks.close()
 
     # -- records -----------------------------------------------------------------------------------------------------
 
@@ -186,8 +186,10 @@ class ShareSessions:
             held.add(tokens, lease_ms)
         if not share.is_open:
             self._release_partitions(share, [key], undelivered=True)
-        elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LEADERS_CHECKED_EVERY_S, self._check_leaders)
+        elif self._leader_check_timer is None:
+            self._leader_check_timer = asyncio.get_running_loop().call_later(
+                LEADERS_CHECKED_EVERY_S, self._release_if_leadership_lost
+            )
 
     def charge_memory(self, share: ShareSession) -> None:
         """Charge the session's present size to the memory budget."""
@@ -202,9 +204,9 @@ class ShareSessions:
         limit = self._budget.allowed_bytes // BUDGET_SHARE if self._budget.limit else 2**62
         return limit - self._bytes
 
-    def _check_leaders(self) -> None:
+    def _release_if_leadership_lost(self) -> None:
         """Release the records of terms that this node no longer leads. This runs while any records are held."""
-        self._timer = None
+        self._leader_check_timer = None
         led_term = self._replicas.led_term
         for share in self._sessions.values():
             held = share.acquired.items()
@@ -213,7 +215,9 @@ class ShareSessions:
             ]:
                 self._release_partitions(share, gone, undelivered=True)
         if any(share.acquired for share in self._sessions.values()):
-            self._timer = asyncio.get_running_loop().call_later(LEADERS_CHECKED_EVERY_S, self._check_leaders)
+            self._leader_check_timer = asyncio.get_running_loop().call_later(
+                LEADERS_CHECKED_EVERY_S, self._release_if_leadership_lost
+            )
 
     def _release_partitions(
         self, share: ShareSession, keys: Sequence[SharePartition], *, undelivered: bool
@@ -237,10 +241,10 @@ class ShareSessions:
 
         async def release() -> None:
             for begin in range(0, len(tokens), RECORDS_MAX):
-                method, request = release_call(group.settings, undelivered=undelivered)
+                method, request = build_release_call(group.settings, undelivered=undelivered)
                 request.topic, request.group = topic, group.name
                 request.tokens.extend(tokens[begin : begin + RECORDS_MAX])
                 with suppress(RaftmqError):
                     await node.call(method, request, retry=True)
 
-        return self._releases.spawn(release())
+        return self._release_tasks.spawn(release())

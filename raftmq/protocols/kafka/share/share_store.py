@@ -22,7 +22,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotFound, NotReady, PermissionDenied, UnknownTopic
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.node.controller.share_groups import try_set
+from raftmq.node.controller.share_groups import compare_and_set_group
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, LOCK_DURATION
@@ -50,7 +50,7 @@ class ShareGroupStore:
 
     def __init__(self, view: MetadataView, lock_ms: int) -> None:
         self._view = view
-        self._defaults = share_configs.DEFAULTS | {LOCK_DURATION: str(lock_ms)}
+        self._default_configs = share_configs.DEFAULTS | {LOCK_DURATION: str(lock_ms)}
 
     @property
     def image(self) -> MetadataImage:
@@ -59,8 +59,8 @@ class ShareGroupStore:
     def get(self, name: str) -> ShareGroupSet:
         return share_group(self.image, name)
 
-    def _values(self, group: ShareGroupSet) -> dict[str, str]:
-        return self._defaults | share_configs.values_of(group)
+    def _effective_configs(self, group: ShareGroupSet) -> dict[str, str]:
+        return self._default_configs | share_configs.explicit_configs(group)
 
     def queue_groups(self, name: str) -> dict[str, QueueGroupRecord]:
         return queue_groups_of(self.image, self.get(name))
@@ -86,16 +86,16 @@ class ShareGroupStore:
         if not await self._view.controller.catch_up(CHANGE_WITHIN_MS):
             raise NotReady("this node cannot confirm the state of share groups: the controller is unreachable")
 
-    def _expect_version(self) -> None:
+    def _require_cluster_version(self) -> None:
         if self.image.cluster_version != NEW_CLUSTER:
-            self._view.expect_version(SHARE_GROUPS)
+            self._view.expect_cluster_version(SHARE_GROUPS)
 
-    async def _change(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
-        self._expect_version()
+    async def _update_with_retries(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
+        self._require_cluster_version()
         for _ in range(CHANGE_ATTEMPTS):
             current = self.get(name)
             change = change_of(current)
-            if await try_set(self._view.controller, current, *change, CHANGE_WITHIN_MS):
+            if await compare_and_set_group(self._view.controller, current, *change, CHANGE_WITHIN_MS):
                 return change
         raise NotReady(f"other requests keep changing share group {name}: try again")
 
@@ -118,11 +118,11 @@ class ShareGroupStore:
             group = replace(current, exists=True, topics=names, idle_ms=0)
             return group, {topic: self._initial_settings(group, topic, session) for topic in missing}
 
-        return (await self._change(name, change_of))[1].keys()
+        return (await self._update_with_retries(name, change_of))[1].keys()
 
     def _initial_settings(self, group: ShareGroupSet, topic: str, session: KafkaSession) -> QueueSettings:
         """Return the settings of a new queue group, which keeps its dead letters if it cannot copy them."""
-        settings = share_configs.initial_settings(self._values(group), topic)
+        settings = share_configs.initial_settings(self._effective_configs(group), topic)
         if not NEW_CLUSTER < self.image.cluster_version < GROUP_KINDS:  # otherwise it gets its kind with that version
             settings = replace(settings, kind="share")
         if not (destination := settings.dead_letter_topic):
@@ -130,7 +130,7 @@ class ShareGroupStore:
         try:
             if (authorizer := session.calls.authorizer) is not None:
                 user = Caller.user(group.dead_letter_user)
-                rights = authorizer.permissions.rights
+                rights = authorizer.permissions.allowed_operations
                 may_read = rights(user, Resource.TOPIC, topic) & Operation.READ
                 if not (may_read and rights(user, Resource.TOPIC, destination) & Operation.WRITE):
                     raise PermissionDenied(f"{user} may not read the topic, or may not write to {destination}")
@@ -152,13 +152,13 @@ class ShareGroupStore:
         for topic in topics:
             with suppress(NotFound):  # another request has deleted it
                 await self.delete_queue_group(name, topic, session)
-        change = self._change(name, lambda current: (current.as_deleted(), {}))
+        change = self._update_with_retries(name, lambda current: (current.as_deleted(), {}))
         audited_as = groups_pb2.DeleteConsumerGroupRequest(group=name)
         await session.with_audit(rpc_methods.DELETE_CONSUMER_GROUP, audited_as, change)
 
     async def try_replace(self, current: ShareGroupSet, group: ShareGroupSet) -> bool:
         """Replace the record of a share group, and return False if it is no longer `current`."""
-        return await try_set(self._view.controller, current, group, {}, CHANGE_WITHIN_MS)
+        return await compare_and_set_group(self._view.controller, current, group, {}, CHANGE_WITHIN_MS)
 
     # -- configs -----------------------------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class ShareGroupStore:
             raise PermissionDenied(f"{session.caller} may not describe group {name[:100]!r}")
         await self.refresh()
         in_force = [group.settings for group in self._configured_queue_groups(name).values()]
-        return share_configs.describe(self.get(name), self._defaults, in_force)
+        return share_configs.describe(self.get(name), self._default_configs, in_force)
 
     async def alter_configs(
         self, name: str, changes: Mapping[str, str | None], session: KafkaSession, *, validate_only: bool
@@ -183,30 +183,36 @@ class ShareGroupStore:
         for config, value in changes.items():
             share_configs.check(config, value)
         await self.refresh()
-        self._expect_version()
+        self._require_cluster_version()
         if request.settings.dead_letter_topic:
             self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
 
         def change_of(current: ShareGroupSet) -> _Change:
-            values = sorted({**share_configs.values_of(current), **changes}.items())
+            values = sorted({**share_configs.explicit_configs(current), **changes}.items())
             configs = tuple(ShareGroupConfig(config, value) for config, value in values if value is not None)
             user = session.caller.name if DEAD_LETTER_TOPIC in changes else current.dead_letter_user
             return replace(current, configs=configs, dead_letter_user=user), {}
 
-        current_values = share_configs.values_of(self.get(name))
+        current_values = share_configs.explicit_configs(self.get(name))
         named = [config for config, value in changes.items() if value is not None or config in current_values]
         group, _ = change_of(self.get(name))
-        await self._apply(group, named, session, validate_only=True)
+        await self._configure_queue_groups(group, named, session, validate_only=True)
         if not validate_only:
-            await self._apply(group, named, session)
-            group, _ = await session.with_audit(rpc_methods.SET_GROUP, request, self._change(name, change_of))
-            await self._apply(group, named, session)  # to the queue groups that members have created meanwhile
+            await self._configure_queue_groups(group, named, session)
+            group, _ = await session.with_audit(
+                rpc_methods.SET_GROUP, request, self._update_with_retries(name, change_of)
+            )
+            await self._configure_queue_groups(
+                group, named, session
+            )  # to the queue groups that members have created meanwhile
 
-    async def _apply(
+    async def _configure_queue_groups(
         self, group: ShareGroupSet, configs: Collection[str], session: KafkaSession, *, validate_only: bool = False
     ) -> None:
         for topic, queue_group in self._configured_queue_groups(group.name).items():
-            settings = share_configs.apply_configs(self._values(group), configs, topic, queue_group.own_settings)
+            settings = share_configs.apply_configs(
+                self._effective_configs(group), configs, topic, queue_group.own_settings
+            )
             if settings == queue_group.own_settings:
                 continue
             if not session.may_see(Resource.TOPIC, topic):

@@ -80,14 +80,16 @@ class Api:
         self.first = first
         self.last = last
         self.flexible_from = flexible_from
-        self._text = fields
-        self._reader = cache(lambda version: request_reader(self.fields[0], version, flexible=version >= flexible_from))
+        self._schema_text = fields
+        self._request_reader_for = cache(
+            lambda version: request_reader(self.fields[0], version, flexible=version >= flexible_from)
+        )
         self.response_writer = cache(lambda version: writer(self.fields[1], version, flexible=version >= flexible_from))
 
     @cached_property
     def fields(self) -> tuple[tuple[Field, ...], tuple[Field, ...]]:
         """The fields of the request and of the response."""
-        request, response = self._text.split("response:\n")
+        request, response = self._schema_text.split("response:\n")
         return declare(request), declare(response)
 
     def read(self, version: int, data: bytes, at: int) -> SimpleNamespace:
@@ -95,7 +97,7 @@ class Api:
 
         This is thread-safe, and can raise Malformed, struct.error or IndexError.
         """
-        request: SimpleNamespace = self._reader(version)(data, at)[0]
+        request: SimpleNamespace = self._request_reader_for(version)(data, at)[0]
         return request
 
     def supports_version(self, version: int) -> bool:

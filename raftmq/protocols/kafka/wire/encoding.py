@@ -68,10 +68,10 @@ def _fields(lines: Sequence[str]) -> tuple[Field, ...]:
     """Parse the top-level fields of a message schema, each with its nested fields."""
     indent = len(lines[0]) - len(lines[0].lstrip())
     outer = [number for number, line in enumerate(lines) if line[indent] != " "]
-    return tuple(_field(lines[begin], lines[begin + 1 : end]) for begin, end in pairwise([*outer, len(lines)]))
+    return tuple(_parse_field(lines[begin], lines[begin + 1 : end]) for begin, end in pairwise([*outer, len(lines)]))
 
 
-def _field(line: str, below: Sequence[str]) -> Field:
+def _parse_field(line: str, below: Sequence[str]) -> Field:
     match = _LINE.fullmatch(line.strip())
     assert match is not None, f"{line!r} declares no field"
     name, shape, null, first, last, default = match.groups()
@@ -94,9 +94,9 @@ def _default_value(kind: str | tuple[Field, ...], is_array: bool, is_nullable: b
 
 def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
     """Return a function that decodes a structure of `version`. Fields that this version lacks get their defaults."""
-    absent = {field.name: field.missing for field in fields if not _has(field, version)}
+    absent = {field.name: field.missing for field in fields if not _is_in_version(field, version)}
     parts: list[tuple[Any, Any, int]] = []
-    for layout, run in _runs(fields, version):
+    for layout, run in _group_numeric_fields(fields, version):
         if layout is None:
             parts.append((run[0].name, _field_reader(run[0], version, flexible), 0))
         else:
@@ -123,7 +123,7 @@ def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
     of a ``bytes`` field may be a list of pieces, which are not copied.
     """
     parts: list[tuple[Any, Any, Any, bool]] = []
-    for layout, run in _runs(fields, version):
+    for layout, run in _group_numeric_fields(fields, version):
         if layout is None:
             parts.append((run[0].name, run[0].missing, _field_writer(run[0], version, flexible), False))
         else:
@@ -142,9 +142,11 @@ def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
     return write
 
 
-def _runs(fields: tuple[Field, ...], version: int) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
+def _group_numeric_fields(
+    fields: tuple[Field, ...], version: int
+) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
     """Yield the fields of `version`: consecutive numbers together with their layout, and any other field alone."""
-    present = (field for field in fields if _has(field, version))
+    present = (field for field in fields if _is_in_version(field, version))
     for is_number, group in groupby(present, _is_number):
         run = list(group)
         if is_number and len(run) > 1:
@@ -157,7 +159,7 @@ def _is_number(field: Field) -> bool:
     return isinstance(field.kind, str) and field.kind in _NUMBERS and not field.is_array
 
 
-def _has(field: Field, version: int) -> bool:
+def _is_in_version(field: Field, version: int) -> bool:
     return field.first <= version <= field.last
 
 
@@ -240,11 +242,11 @@ def _string_reader(read_size: Read) -> Read:
     return read
 
 
-class _Items(threading.local):
+class _ArrayItemBudget(threading.local):
     left: float = math.inf
 
 
-_items = _Items()
+_items = _ArrayItemBudget()
 
 
 def request_reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:

@@ -157,7 +157,7 @@ def code_of(error: RaftmqError) -> ErrorCode:
     return ErrorCode.UNKNOWN_SERVER_ERROR
 
 
-def admin_error(error: RaftmqError, code: ErrorCode | None = None) -> dict[str, object]:
+def admin_error_fields(error: RaftmqError, code: ErrorCode | None = None) -> dict[str, object]:
     """Return the error fields of a response to an admin request about the whole cluster."""
     if code is None:
         is_policy = isinstance(error, errors.PreconditionFailed | errors.ClusterTooOld)
@@ -175,7 +175,7 @@ def fetch_error_code(error: RaftmqError) -> ErrorCode:
     return ErrorCode.NOT_LEADER_OR_FOLLOWER if code in passing else code
 
 
-def coordinator_code(error: RaftmqError | GroupError) -> ErrorCode:
+def coordinator_error_code(error: RaftmqError | GroupError) -> ErrorCode:
     """Return the code for a consumer group request. After a transient error, clients look up the coordinator again."""
     if isinstance(error, GroupError):
         return error.code
@@ -188,7 +188,7 @@ def coordinator_code(error: RaftmqError | GroupError) -> ErrorCode:
     return code_of(error)
 
 
-def share_group_error(error: RaftmqError | GroupError) -> dict[str, object]:
+def share_group_error_fields(error: RaftmqError | GroupError) -> dict[str, object]:
     """Return the error fields of a response about a share group as a whole."""
     if isinstance(error, errors.ClusterTooOld):
         code = ErrorCode.UNSUPPORTED_VERSION
@@ -199,11 +199,11 @@ def share_group_error(error: RaftmqError | GroupError) -> dict[str, object]:
     elif type(error) is errors.PreconditionFailed:  # a limit of groups or topics
         code = ErrorCode.GROUP_MAX_SIZE_REACHED
     else:
-        code = coordinator_code(error)
+        code = coordinator_error_code(error)
     return {"error_code": code, "error_message": error.message}
 
 
-def share_partition_error(error: RaftmqError | GroupError, *, is_visible: bool = True) -> dict[str, object]:
+def share_partition_error_fields(error: RaftmqError | GroupError, *, is_visible: bool = True) -> dict[str, object]:
     """Return the error fields for one topic or partition in a response about a share group. `is_visible` says whether
     the client may describe the topic.
     """
@@ -218,7 +218,7 @@ def share_partition_error(error: RaftmqError | GroupError, *, is_visible: bool =
     return {"error_code": code, "error_message": error.message}
 
 
-def transaction_code(error: RaftmqError, *, knows_fenced: bool = False) -> ErrorCode:
+def transaction_error_code(error: RaftmqError, *, knows_fenced: bool = False) -> ErrorCode:
     """Return the Kafka error code for a broker error in a request to a transaction coordinator.
 
     `knows_fenced` says whether the request's version supports PRODUCER_FENCED. Clients retry or look up the coordinator

@@ -32,19 +32,19 @@ class FrameReader:
         self._flow = flow
         self._reader = reader
         self._budget = budget
-        self._most = most
-        self._arrived = b""
-        """The bytes read so far, of which `_at` are consumed."""
-        self._at = 0
+        self._max_request_bytes = most
+        self._buffer = b""
+        """The bytes read so far, of which `_buffer_position` are consumed."""
+        self._buffer_position = 0
         self._loop = asyncio.get_running_loop()
         self._idle_since: float | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         """One timer serves many reads, because setting one for each would be a large part of a request's cost."""
 
     @property
-    def has_more(self) -> bool:
+    def has_buffered_bytes(self) -> bool:
         """Whether a part of the next request has been read already."""
-        return self._at < len(self._arrived)
+        return self._buffer_position < len(self._buffer)
 
     def close(self) -> None:
         if self._idle_timer is not None:
@@ -70,30 +70,33 @@ class FrameReader:
 
         Return None if the client has closed its side. This can raise Malformed, TimeoutError, OSError or EOFError.
         """
-        while len(self._arrived) - self._at < _SIZE_BYTES:
-            self._arrived, self._at = self._arrived[self._at :], 0  # release consumed bytes before idling
+        while len(self._buffer) - self._buffer_position < _SIZE_BYTES:
+            self._buffer, self._buffer_position = (
+                self._buffer[self._buffer_position :],
+                0,
+            )  # release consumed bytes before idling
             self._start_idle_timer(self._loop.time())
             more = await self._reader.read(CHUNK_BYTES)
             self._idle_since = None
             if not more:
-                if self._arrived:
-                    raise asyncio.IncompleteReadError(self._arrived, _SIZE_BYTES)
+                if self._buffer:
+                    raise asyncio.IncompleteReadError(self._buffer, _SIZE_BYTES)
                 return None
-            self._arrived += more
-        begin = self._at + _SIZE_BYTES
-        size = int.from_bytes(self._arrived[self._at : begin], "big", signed=True)
-        if not 0 <= size <= (most := self._most()):
+            self._buffer += more
+        begin = self._buffer_position + _SIZE_BYTES
+        size = int.from_bytes(self._buffer[self._buffer_position : begin], "big", signed=True)
+        if not 0 <= size <= (most := self._max_request_bytes()):
             raise Malformed(f"the request size must be from 0 to {most} bytes, not {size}")
         memory = Reservation(self._budget, Purpose.REQUESTS)
-        self._at = begin + size
+        self._buffer_position = begin + size
         try:
-            if self._at <= len(self._arrived):
+            if self._buffer_position <= len(self._buffer):
                 if not memory.try_resize(size):
                     await memory.acquire(size)
-                return self._arrived[begin : self._at], memory
-            parts = [self._arrived[begin:]]
-            self._arrived = b""
-            self._at = 0
+                return self._buffer[begin : self._buffer_position], memory
+            parts = [self._buffer[begin:]]
+            self._buffer = b""
+            self._buffer_position = 0
             memory.resize(len(parts[0]))
             if size > 2 * CHUNK_BYTES and len(parts[0]) < CHUNK_BYTES:
                 await self._read_into(parts, CHUNK_BYTES)

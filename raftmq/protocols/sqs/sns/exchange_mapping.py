@@ -23,11 +23,11 @@ from raftmq.protocols.sqs.attributes import (
     TAG_KEY_MAX,
     TAG_VALUE_MAX,
     TAGS_MAX,
-    only_allows,
+    has_only_allow_statements,
 )
 from raftmq.protocols.sqs.errors import SqsError, format_value
 from raftmq.protocols.sqs.record_mapping import as_uuid
-from raftmq.protocols.sqs.request_parameters import json_object
+from raftmq.protocols.sqs.request_parameters import parse_json_object
 from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compile_policy
 from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX
 
@@ -43,7 +43,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-]{1,249}|[A-Za-z0-9_-]{1,244}\.fifo")
 class _StoredLabel(BaseModel):
     model_config = ConfigDict(frozen=True, strict=True, defer_build=True)
 
-    def _label(self) -> str:
+    def _serialize(self) -> str:
         return SNS + self.model_dump_json(exclude_defaults=True)
 
 
@@ -57,7 +57,7 @@ def _parse_flag(name: str, value: str) -> bool:
     return value.lower() == "true"
 
 
-def _require_empty(name: str, value: str) -> None:
+def _reject_unsupported_attribute(name: str, value: str) -> None:
     """Reject an unsupported attribute unless it is empty or 0, which tools send for attributes that they do not use."""
     if value not in ("", "0"):
         raise invalid_parameter_error(f"Attributes: {format_value(name)} is not supported")
@@ -81,10 +81,10 @@ class TopicLabel(_StoredLabel):
 
     @property
     def label(self) -> str:
-        return self._label()
+        return self._serialize()
 
     @property
-    def bytes_max(self) -> int:
+    def message_bytes_max(self) -> int:
         """The size limit of a message with its attributes, and also of a whole batch."""
         return self.message_bytes or MESSAGE_BYTES_DEFAULT
 
@@ -121,14 +121,14 @@ class TopicLabel(_StoredLabel):
                     raise invalid_parameter_error("FifoThroughputScope: must be Topic or MessageGroup")
                 changes["deduplicates_in_group"] = value != "Topic"
             elif name == "MaximumMessageSize":
-                changes["message_bytes"] = _message_bytes(value)
+                changes["message_bytes"] = _parse_max_message_size(value)
             elif name == "Policy" or name in _CHOICES:
                 if value in ("", "0"):
                     texts.pop(name, None)
                 else:
-                    texts[name] = _checked_text(name, value)
+                    texts[name] = _validate_text_attribute(name, value)
             else:
-                _require_empty(name, value)
+                _reject_unsupported_attribute(name, value)
         label = self.model_copy(update=changes)
         if not label.is_fifo and (label.deduplicates_by_content or label.deduplicates_in_group):
             raise invalid_parameter_error("Attributes: deduplication attributes are valid only for FIFO topics")
@@ -145,7 +145,7 @@ class TopicLabel(_StoredLabel):
         return self.model_copy(update={"tags": dict(tags)})
 
 
-def _message_bytes(value: str) -> int:
+def _parse_max_message_size(value: str) -> int:
     if value in ("", "0"):
         return 0
     if not re.fullmatch("[0-9]{4,7}", value) or not MESSAGE_BYTES_MIN <= int(value) <= MESSAGE_BYTES_MAX:
@@ -155,13 +155,13 @@ def _message_bytes(value: str) -> int:
     return int(value)
 
 
-def _checked_text(name: str, value: str) -> str:
+def _validate_text_attribute(name: str, value: str) -> str:
     if name in _CHOICES:
         if value not in _CHOICES[name]:
             raise invalid_parameter_error(f"{name}: must be {' or '.join(_CHOICES[name])}")
-    elif (policy := json_object(value)) is None:
+    elif (policy := parse_json_object(value)) is None:
         raise invalid_parameter_error("Policy: must be a JSON object")
-    elif not only_allows(policy):
+    elif not has_only_allow_statements(policy):
         raise invalid_parameter_error(f"Policy: {CANNOT_DENY}")
     return value
 
@@ -182,7 +182,7 @@ def _default_policy(arn: str) -> str:
 
 
 @lru_cache(1_024)
-def topic_label(label: str) -> TopicLabel:
+def parse_topic_label(label: str) -> TopicLabel:
     """Parse an SNS topic's attributes from `label`, the free-form text field of the exchange that implements the topic.
 
     Text that holds no valid SNS attributes gives a standard topic with the defaults.
@@ -217,7 +217,7 @@ class SubscriptionLabel(_StoredLabel):
 
     @property
     def label(self) -> str:
-        return "" if self == RAW else self._label()
+        return "" if self == RAW else self._serialize()
 
     def attributes(self) -> dict[str, str]:
         filtering = {"FilterPolicy": self.policy, "FilterPolicyScope": self.scope} if self.policy else {}
@@ -237,7 +237,7 @@ class SubscriptionLabel(_StoredLabel):
                 if (scope := value) not in (ATTRIBUTES, BODY):
                     raise invalid_parameter_error(f"FilterPolicyScope: must be {ATTRIBUTES} or {BODY}")
             else:
-                _require_empty(name, value)
+                _reject_unsupported_attribute(name, value)
         try:
             policy = "" if compile_policy(policy, may_nest=scope == BODY) is None else policy
         except BadPolicy as error:
@@ -249,7 +249,7 @@ RAW = SubscriptionLabel.model_construct(is_raw=True)
 
 
 @lru_cache(4_096)
-def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
+def parse_subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
     """Parse the subscription attributes from `label`, the free-form text field of the binding that implements the
     subscription, and compile the filter policy.
 
@@ -281,7 +281,7 @@ def subscription_id(topic: str, queue_id: int) -> str:
     return as_uuid(blake2b(f"{topic}/{queue_id}".encode(), digest_size=16).hexdigest())
 
 
-def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
+def parse_arn(arn: str, parameter: str, count: int = 1) -> list[str]:
     """Parse an SNS ARN into the topic name and, if `count` is 2, the subscription id.
 
     Raise SqsError if it is invalid.

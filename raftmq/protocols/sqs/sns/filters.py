@@ -43,7 +43,7 @@ class BadPolicy(ValueError):
 
 
 @frozen
-class _Leaf:
+class _LeafCondition:
     tests: tuple[Test, ...]
     if_present: bool
     if_absent: bool
@@ -59,17 +59,17 @@ class _Leaf:
 class Policy:
     """A compiled filter policy, or a nested part of one."""
 
-    keys: tuple[tuple[str, _Leaf | Policy], ...]
+    keys: tuple[tuple[str, _LeafCondition | Policy], ...]
     branches: tuple[Policy, ...]
     combinations: int
     leaves: int
     """The number of keys with conditions, along the ``$or`` branch that has the most."""
 
     @property
-    def height(self) -> int:
+    def nesting_depth(self) -> int:
         """The number of levels of this policy, including those of ``$or``."""
         nested = [*self.branches, *(below for _, below in self.keys if isinstance(below, Policy))]
-        return 1 + max((below.height for below in nested), default=0)
+        return 1 + max((below.nesting_depth for below in nested), default=0)
 
     def accepts(self, document: Any) -> bool:
         """Return whether a message's parsed body or attributes are a non-empty object that matches this policy."""
@@ -119,12 +119,12 @@ def attributes_document(attributes: Mapping[str, Mapping[str, str]]) -> dict[str
         if kind.startswith("Number"):
             document[name] = float(text)
         elif kind.startswith("String"):
-            listed = body_document(text) if kind == "String.Array" else None
+            listed = parse_json_body(text) if kind == "String.Array" else None
             document[name] = text if listed is None else listed
     return document
 
 
-def body_document(text: str) -> Any:
+def parse_json_body(text: str) -> Any:
     """Parse a body as JSON, or return None if it is not JSON."""
     try:
         return json.loads(text)
@@ -140,7 +140,7 @@ def compile_policy(text: str, *, may_nest: bool) -> Policy | None:
 
     An empty policy accepts everything, and gives None. `may_nest` is true for policies on the body.
     """
-    document = body_document(text) if text else {}
+    document = parse_json_body(text) if text else {}
     if not isinstance(document, dict):
         raise BadPolicy("the filter policy must be a JSON object")
     if not document:
@@ -160,7 +160,7 @@ def _compile_object(document: Any, level: int, depth_left: int, may_nest: bool) 
         raise BadPolicy("each level of the filter policy must be an object with at least one key")
     if not depth_left:
         raise BadPolicy(f"the filter policy is nested more than {DEPTH_MAX} levels deep")
-    keys: list[tuple[str, _Leaf | Policy]] = []
+    keys: list[tuple[str, _LeafCondition | Policy]] = []
     branches: tuple[Policy, ...] = ()
     combinations = 1
     leaves = 0
@@ -186,35 +186,35 @@ def _compile_object(document: Any, level: int, depth_left: int, may_nest: bool) 
     return Policy(tuple(keys), branches, combinations, leaves)
 
 
-def _nest_dotted_key(key: str, below: _Leaf | Policy) -> tuple[str, _Leaf | Policy]:
+def _nest_dotted_key(key: str, below: _LeafCondition | Policy) -> tuple[str, _LeafCondition | Policy]:
     """Turn a key with dots into nested policies. Dots beyond `DEPTH_MAX` levels stay part of the last key."""
-    height = below.height if isinstance(below, Policy) else 0
+    height = below.nesting_depth if isinstance(below, Policy) else 0
     first, *rest = key.split(".", max(0, DEPTH_MAX - height))
     for part in reversed(rest):
         below = Policy(((part, below),), (), 1, 1)
     return first, below
 
 
-def _compile_leaf(key: str, conditions: Any) -> _Leaf:
+def _compile_leaf(key: str, conditions: Any) -> _LeafCondition:
     if not isinstance(conditions, list) or not conditions:
         raise BadPolicy(f"the value of {key[:100]!r} must be a non-empty list of conditions or an object")
     tests = []
     exists = set[bool]()
     for condition in conditions:
         if not isinstance(condition, dict):
-            tests.append(_one_of([condition]))
+            tests.append(_compile_exact_match([condition]))
             continue
-        name, given = _operator(condition, (*_OPERATORS, "exists"))
+        name, given = _parse_operator(condition, (*_OPERATORS, "exists"))
         if name != "exists":
             tests.append(_OPERATORS[name](given))
         elif isinstance(given, bool):
             exists.add(given)
         else:
             raise BadPolicy('"exists" must be true or false')
-    return _Leaf(tuple(tests), True in exists, False in exists)
+    return _LeafCondition(tuple(tests), True in exists, False in exists)
 
 
-def _operator(condition: Mapping[str, Any], names: Sequence[str]) -> tuple[str, Any]:
+def _parse_operator(condition: Mapping[str, Any], names: Sequence[str]) -> tuple[str, Any]:
     if len(condition) != 1 or next(iter(condition)) not in names:
         raise BadPolicy(
             f"a condition must have exactly one of the operators {', '.join(names)}, not {', '.join(condition)[:100]!r}"
@@ -222,7 +222,7 @@ def _operator(condition: Mapping[str, Any], names: Sequence[str]) -> tuple[str, 
     return next(iter(condition.items()))
 
 
-def _comparable(value: Any) -> tuple[type, Any]:
+def _equality_key(value: Any) -> tuple[type, Any]:
     """Return a key that is equal for matching values: 1 matches 1.0, but neither "1" nor true."""
     return (float, _round_number(value)) if _is_number(value) else (type(value), value)
 
@@ -235,13 +235,13 @@ def _round_number(number: float) -> float:
     return round(number, DIGITS)
 
 
-def _number(given: Any) -> float:
+def _validate_numeric_operand(given: Any) -> float:
     if not _is_number(given) or not -NUMBER_MAX <= given <= NUMBER_MAX:
         raise BadPolicy(f"a numeric operand must be from -{NUMBER_MAX} to {NUMBER_MAX}, not {str(given)[:100]!r}")
     return _round_number(given)
 
 
-def _text(given: Any) -> str:
+def _validate_text_operand(given: Any) -> str:
     if not isinstance(given, str) or not given:
         raise BadPolicy(f"the operand must be a non-empty string, not {str(given)[:100]!r}")
     return given
@@ -250,24 +250,24 @@ def _text(given: Any) -> str:
 # -- conditions --------------------------------------------------------------------------------------------------------
 
 
-def _one_of(given: Iterable[Any]) -> Test:
+def _compile_exact_match(given: Iterable[Any]) -> Test:
     wanted = set()
     for item in given:
         if isinstance(item, list | dict):
             raise BadPolicy("a value to match must be a string, a number, true, false or null")
-        wanted.add(_comparable(_number(item) if _is_number(item) else item))
-    return lambda value: _comparable(value) in wanted
+        wanted.add(_equality_key(_validate_numeric_operand(item) if _is_number(item) else item))
+    return lambda value: _equality_key(value) in wanted
 
 
-def _on_text(test: Callable[[str, str], bool], given: Any) -> Test:
-    text = _text(given)
+def _compile_text_match(test: Callable[[str, str], bool], given: Any) -> Test:
+    text = _validate_text_operand(given)
     return lambda value: isinstance(value, str) and test(value, text)
 
 
-def _wildcard(given: Any) -> Test:
+def _compile_wildcard(given: Any) -> Test:
     """Compile a wildcard pattern. A star matches any text, ``\\*`` is a literal star, and ``\\\\`` a backslash."""
     parts = [""]
-    characters = iter(_text(given))
+    characters = iter(_validate_text_operand(given))
     for character in characters:
         if character == "*":
             parts.append("")
@@ -275,10 +275,10 @@ def _wildcard(given: Any) -> Test:
             parts[-1] += next(characters, "\\") if character == "\\" else character
     if len(parts) > STARS_MAX + 1 or "" in parts[1:-1]:
         raise BadPolicy(f"a wildcard pattern must have at most {STARS_MAX} '*' characters, and no two in a row")
-    return lambda value: isinstance(value, str) and _has_parts(value, parts)
+    return lambda value: isinstance(value, str) and _matches_wildcard(value, parts)
 
 
-def _has_parts(value: str, parts: Sequence[str]) -> bool:
+def _matches_wildcard(value: str, parts: Sequence[str]) -> bool:
     if len(parts) == 1:
         return value == parts[0]
     place = len(parts[0])
@@ -292,33 +292,36 @@ def _has_parts(value: str, parts: Sequence[str]) -> bool:
     return True
 
 
-def _anything_but(given: Any) -> Test:
+def _compile_anything_but(given: Any) -> Test:
     if isinstance(given, dict):
-        name, inner = _operator(given, ("prefix", "suffix", "wildcard", "equals-ignore-case"))
+        name, inner = _parse_operator(given, ("prefix", "suffix", "wildcard", "equals-ignore-case"))
         tests = [_OPERATORS[name](operand) for operand in (inner if isinstance(inner, list) else [inner])]
     else:
-        tests = [_one_of(given if isinstance(given, list) else [given])] if given != [] else []
+        tests = [_compile_exact_match(given if isinstance(given, list) else [given])] if given != [] else []
     if not 1 <= len(tests) <= PATTERNS_MAX:
         raise BadPolicy(f'"anything-but" must have at least one value, and at most {PATTERNS_MAX} patterns')
     return lambda value: not any(test(value) for test in tests)
 
 
-def _numeric(given: Any) -> Test:
+def _compile_numeric(given: Any) -> Test:
     signs = given[::2] if isinstance(given, list) and len(given) in (2, 4) else [None]
     is_range = len(signs) == 2 and signs[0] in (">", ">=") and signs[1] in ("<", "<=")
     if not is_range and (len(signs) != 1 or signs[0] not in tuple(_COMPARISONS)):
         raise BadPolicy(
             '"numeric" must be followed by an operator and a number, or a range such as [">", 0, "<=", 100]'
         )
-    bounds = [(_COMPARISONS[sign], _number(bound)) for sign, bound in zip(given[::2], given[1::2], strict=True)]
+    bounds = [
+        (_COMPARISONS[sign], _validate_numeric_operand(bound))
+        for sign, bound in zip(given[::2], given[1::2], strict=True)
+    ]
     if is_range and bounds[0][1] >= bounds[1][1]:
         raise BadPolicy("the lower bound of a numeric range must be less than its upper bound")
     return lambda value: _is_number(value) and all(compare(_round_number(value), bound) for compare, bound in bounds)
 
 
-def _cidr(given: Any) -> Test:
+def _compile_cidr(given: Any) -> Test:
     try:
-        network = ipaddress.ip_network(_text(given), strict=False)
+        network = ipaddress.ip_network(_validate_text_operand(given), strict=False)
     except ValueError:
         raise BadPolicy('"cidr" must be followed by a network such as 10.0.0.0/24') from None
 
@@ -332,11 +335,11 @@ def _cidr(given: Any) -> Test:
 
 
 _OPERATORS: Mapping[str, Callable[[Any], Test]] = {
-    "prefix": partial(_on_text, str.startswith),
-    "suffix": partial(_on_text, str.endswith),
-    "equals-ignore-case": partial(_on_text, lambda value, text: value.casefold() == text.casefold()),
-    "wildcard": _wildcard,
-    "anything-but": _anything_but,
-    "numeric": _numeric,
-    "cidr": _cidr,
+    "prefix": partial(_compile_text_match, str.startswith),
+    "suffix": partial(_compile_text_match, str.endswith),
+    "equals-ignore-case": partial(_compile_text_match, lambda value, text: value.casefold() == text.casefold()),
+    "wildcard": _compile_wildcard,
+    "anything-but": _compile_anything_but,
+    "numeric": _compile_numeric,
+    "cidr": _compile_cidr,
 }

@@ -52,13 +52,14 @@ class Message:
         return {"MessageId": self.id, **({"SequenceNumber": self.sequence_number} if self.deduplication_id else {})}
 
     @cached_property
-    def by_attributes(self) -> Any:
-        """The message's attributes as a document for filter policies. `by_body` is the equivalent for its body."""
+    def attributes_document(self) -> Any:
+        """The message's attributes as a document for filter policies. `body_document` is the equivalent for its
+        body."""
         return filters.attributes_document(self.attributes)
 
     @cached_property
-    def by_body(self) -> Any:
-        return filters.body_document(self.text)
+    def body_document(self) -> Any:
+        return filters.parse_json_body(self.text)
 
     def envelope(self, topic_arn: str, unsubscribe_url: str, *, placeholder_signature: bool = False) -> str:
         """Return the JSON notification that a queue receives when raw message delivery is off.
@@ -92,10 +93,10 @@ def parse_message(params: Json, topic: TopicLabel, message_id: str, time_ns: int
         raise invalid_parameter_error("Empty message")
     if len(subject) > SUBJECT_MAX or any(character < " " for character in subject):
         raise invalid_parameter_error(f"Subject: must be a single line of at most {SUBJECT_MAX} characters")
-    attributes = record_mapping.attributes_of(params, ATTRIBUTES_MAX)
-    if (size := len(given.encode()) + record_mapping.size_of(attributes)) > topic.bytes_max:
+    attributes = record_mapping.parse_attributes(params, ATTRIBUTES_MAX)
+    if (size := len(given.encode()) + record_mapping.attributes_size(attributes)) > topic.message_bytes_max:
         raise invalid_parameter_error("Message too long")
-    group, deduplication_id = (_token(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
+    group, deduplication_id = (_parse_fifo_id(params, name) for name in ("MessageGroupId", "MessageDeduplicationId"))
     if not topic.is_fifo and deduplication_id:
         raise invalid_parameter_error("MessageDeduplicationId: is valid only for FIFO topics")
     if topic.is_fifo and not group:
@@ -112,7 +113,7 @@ def parse_message(params: Json, topic: TopicLabel, message_id: str, time_ns: int
     )
 
 
-def _token(params: Json, name: str) -> str:
+def _parse_fifo_id(params: Json, name: str) -> str:
     if not _TOKEN.fullmatch(value := request_parameters.text(params, name)):
         raise invalid_parameter_error(f"{name}: must have 1 to 128 letters, digits or punctuation marks")
     return value
@@ -125,7 +126,7 @@ def _text_for_queues(given: str, structure: str) -> str:
         return given
     if structure != "json":
         raise invalid_parameter_error("MessageStructure: must be 'json' or omitted")
-    by_protocol = request_parameters.json_object(given) or {}
+    by_protocol = request_parameters.parse_json_object(given) or {}
     if not isinstance(by_protocol.get("default"), str):
         raise invalid_parameter_error(
             "MessageStructure: the message must be a JSON object with a string under the key 'default'"

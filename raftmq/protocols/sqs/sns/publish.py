@@ -19,7 +19,7 @@ from hashlib import sha256
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.exchanges import Route
-from raftmq.core.metadata.cross_protocol_queues import limiting_groups
+from raftmq.core.metadata.cross_protocol_queues import groups_with_backlog_limits
 from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
@@ -29,20 +29,20 @@ from raftmq.node.broker.exchanges import TOPICS_MAX
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
-from raftmq.protocols.sqs.attributes import GROUP, Queue, queue_in
+from raftmq.protocols.sqs.attributes import GROUP, Queue, find_queue
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.sns.exchange_mapping import (
     BODY,
     invalid_parameter_error,
-    subscription_label,
+    parse_subscription_label,
+    parse_topic_label,
     topic_arn,
-    topic_label,
 )
 from raftmq.protocols.sqs.sns.messages import ATTRIBUTES_MAX, Message, parse_message
 from raftmq.protocols.sqs.sns.subscriptions import subscription_arn
-from raftmq.protocols.sqs.sns.topics import name_at, topic_named
+from raftmq.protocols.sqs.sns.topics import topic_name_from_params, topic_named
 from raftmq.protocols.sqs.stored_attributes import Label
 from raftmq.settings import QueueSettings
 from raftmq.v1 import exchanges_pb2, types_pb2
@@ -70,28 +70,28 @@ class Delivery:
 async def publish(session: SqsSession, params: Json) -> Json:
     if request_parameters.text(params, "PhoneNumber"):
         raise invalid_parameter_error("PhoneNumber: SMS is not supported")
-    topic = await _topic(session, name_at(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
-    message = _message(session, topic, params)
-    await _send(session, topic, [message])
+    topic = await _topic(session, topic_name_from_params(params, "TargetArn" if "TargetArn" in params else "TopicArn"))
+    message = _parse_message_with_id(session, topic, params)
+    await _fan_out(session, topic, [message])
     return message.result
 
 
 async def publish_batch(session: SqsSession, params: Json) -> Json:
-    topic = await _topic(session, name_at(params))
+    topic = await _topic(session, topic_name_from_params(params))
     entries = request_parameters.entries(params, "PublishBatch")
     outcomes: list[Json | SqsError] = []
     messages = []
     for entry in entries:
         try:
-            messages.append(_message(session, topic, entry))
+            messages.append(_parse_message_with_id(session, topic, entry))
             outcomes.append(messages[-1].result)
         except SqsError as sqs_error:
-            if topic_label(topic.label).is_fifo:
+            if parse_topic_label(topic.label).is_fifo:
                 raise  # later messages would overtake it
             outcomes.append(SqsError("InvalidParameter", sqs_error.text))
-    if sum(message.size for message in messages) > (bytes_max := topic_label(topic.label).bytes_max):
+    if sum(message.size for message in messages) > (bytes_max := parse_topic_label(topic.label).message_bytes_max):
         raise SqsError("BatchRequestTooLong", f"The messages of a batch must not exceed {bytes_max} bytes in total.")
-    await _send(session, topic, messages)
+    await _fan_out(session, topic, messages)
     return request_parameters.results(entries, outcomes)
 
 
@@ -105,21 +105,23 @@ async def _topic(session: SqsSession, name: str) -> ExchangeRecord:
     return topic if topic.bindings else await topic_named(session, name)
 
 
-def _message(session: SqsSession, topic: ExchangeRecord, params: Json) -> Message:
-    message = parse_message(params, topic_label(topic.label), record_mapping.new_id(), time.time_ns())
+def _parse_message_with_id(session: SqsSession, topic: ExchangeRecord, params: Json) -> Message:
+    message = parse_message(params, parse_topic_label(topic.label), record_mapping.new_id(), time.time_ns())
     if session.invocation_id:
         parts = [session.caller.name, session.invocation_id, topic.name, str(params.get("Id", "")), message.text]
         message.id = record_mapping.as_uuid(sha256("\n".join(parts).encode(errors="replace")).hexdigest()[:32])
     return message
 
 
-async def _send(session: SqsSession, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
+async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
     context = session.context
     size = sum(message.size for message in messages)
     if context.calls.quotas.active:
         await context.calls.quotas.wait_and_charge(session.quota_principal, rpc_methods.PUBLISH, size)
     image = context.cluster.image
-    routes = [context.view.routing.route(image.exchanges, topic.name, "", _headers(message)) for message in messages]
+    routes = [
+        context.view.routing.route(image.exchanges, topic.name, "", _routing_headers(message)) for message in messages
+    ]
     ways = [(message, _bindings_by_queue(route)) for message, (route, _) in zip(messages, routes, strict=True)]
     transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
     is_light = sum(message.size * len(message_ways) for message, message_ways in ways) <= FILTERED_AT_ONCE
@@ -127,27 +129,27 @@ async def _send(session: SqsSession, topic: ExchangeRecord, messages: Sequence[M
     if len(chosen) > TOPICS_MAX:
         raise PreconditionFailed(f"the message would go to {len(chosen)} queues, but the limit is {TOPICS_MAX}")
     slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
-    limited = {name for name in chosen if _can_be_full(image, name)}
+    limited = {name for name in chosen if _has_depth_limit(image, name)}
     deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
 
     async def deliver(queue: str) -> SqsError | None:
         async with slots:
-            return await _deliver(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
+            return await _deliver_to_queue(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
 
     for names in (sorted(limited), [name for name in chosen if name not in limited]):
         for failure in await asyncio.gather(*map(deliver, names)):
             if failure is not None:
                 raise failure
     for message, queues in transient:  # they come last, because they cannot deduplicate
-        await context.view.routing.deliver(queues, topic.name, "", [_raw_record(message)], CALL_MS)
+        await context.view.routing.deliver(queues, topic.name, "", [_to_amqp_record(message)], CALL_MS)
 
 
-def _can_be_full(image: MetadataImage, name: str) -> bool:
+def _has_depth_limit(image: MetadataImage, name: str) -> bool:
     topic = image.topics[name]
-    return topic.settings.depth.holds_back or bool(limiting_groups(image.queue_groups_of(topic.topic_id)))
+    return topic.settings.depth.holds_back or bool(groups_with_backlog_limits(image.queue_groups_of(topic.topic_id)))
 
 
-def _raw_record(message: Message) -> types_pb2.Record:
+def _to_amqp_record(message: Message) -> types_pb2.Record:
     """Convert an SNS message to a raw record (its body, with its attributes as headers) for delivery to transient AMQP
     queues.
     """
@@ -168,10 +170,10 @@ def _queue(image: MetadataImage, name: str) -> Queue:
     as a standard queue with default attributes.
     """
     topic = image.topics[name]
-    return queue_in(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
+    return find_queue(image, name) or Queue(topic, QueueGroupRecord(0, topic.topic_id, GROUP, QueueSettings()), Label())
 
 
-def _headers(message: Message) -> Headers:
+def _routing_headers(message: Message) -> Headers:
     """Convert SNS message attributes to headers for routing by any headers exchanges that are bound to the topic. SNS
     messages have no routing key.
     """
@@ -200,13 +202,15 @@ def deliveries(ways: Sequence[tuple[Message, Ways]]) -> dict[str, dict[str, Deli
     by_queue: dict[str, dict[str, Delivery]] = {}
     for message, message_ways in ways:
         for (queue, exchange), label in message_ways.items():
-            wanted, policy = subscription_label(label)
-            if policy is None or policy.accepts(message.by_body if wanted.scope == BODY else message.by_attributes):
+            wanted, policy = parse_subscription_label(label)
+            if policy is None or policy.accepts(
+                message.body_document if wanted.scope == BODY else message.attributes_document
+            ):
                 by_queue.setdefault(queue, {}).setdefault(message.id, Delivery(message, exchange, wanted.is_raw))
     return by_queue
 
 
-async def _deliver(
+async def _deliver_to_queue(
     session: SqsSession, topic: ExchangeRecord, queue: Queue, queue_deliveries: Collection[Delivery], deduplicates: bool
 ) -> SqsError | None:
     """Append messages to one subscribed queue. With `deduplicates`, the queue drops those whose MessageId it has seen.
@@ -214,7 +218,7 @@ async def _deliver(
     Return None if they are durable or the queue is gone, and otherwise an error. It does not name the queue, which the
     caller may not be allowed to see.
     """
-    copies = [_copy(session, topic, queue, delivery) for delivery in queue_deliveries]
+    copies = [_to_sqs_message(session, topic, queue, delivery) for delivery in queue_deliveries]
     if deduplicates and session.invocation_id:
         for copy, delivery in zip(copies, queue_deliveries, strict=True):
             copy.deduplication_id = copy.deduplication_id or f"sns {delivery.message.id}"
@@ -230,7 +234,9 @@ async def _deliver(
     return None
 
 
-def _copy(session: SqsSession, topic: ExchangeRecord, queue: Queue, delivery: Delivery) -> send_message.OutgoingMessage:
+def _to_sqs_message(
+    session: SqsSession, topic: ExchangeRecord, queue: Queue, delivery: Delivery
+) -> send_message.OutgoingMessage:
     message = delivery.message
     params: Json = {"MessageBody": message.text, "MessageAttributes": message.attributes}
     if not delivery.is_raw:
@@ -248,6 +254,6 @@ def _copy(session: SqsSession, topic: ExchangeRecord, queue: Queue, delivery: De
     copy = send_message.parse_outgoing_message(session, queue, params, ATTRIBUTES_MAX)
     if message.deduplication_id:
         # A topic has no storage, so each queue remembers the topic's ids, separately from those of other senders.
-        group = message.group if topic_label(topic.label).deduplicates_in_group else ""
+        group = message.group if parse_topic_label(topic.label).deduplicates_in_group else ""
         copy.deduplication_id = sha256(f"sns {topic.name} {group} {message.deduplication_id}".encode()).hexdigest()
     return copy

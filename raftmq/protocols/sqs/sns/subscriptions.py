@@ -13,22 +13,28 @@ from dataclasses import replace
 from raftmq.common import rpc_methods
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord
 from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopic
-from raftmq.node.broker.exchanges import wire_binding
+from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.sqs import request_parameters
-from raftmq.protocols.sqs.attributes import ACCOUNT, name_in_arn, queue_in
+from raftmq.protocols.sqs.attributes import ACCOUNT, find_queue, name_in_arn
 from raftmq.protocols.sqs.errors import format_value
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.sns.exchange_mapping import (
     SubscriptionLabel,
     invalid_parameter_error,
-    names_in,
+    parse_arn,
+    parse_subscription_label,
+    parse_topic_label,
     subscription_id,
-    subscription_label,
     topic_arn,
-    topic_label,
 )
-from raftmq.protocols.sqs.sns.topics import all_topics, name_at, page, subscribed_queues, topic_named
+from raftmq.protocols.sqs.sns.topics import (
+    describable_topics,
+    paginate,
+    subscribed_queues,
+    topic_name_from_params,
+    topic_named,
+)
 from raftmq.v1 import exchanges_pb2
 
 
@@ -36,7 +42,7 @@ def subscription_arn(session: SqsSession, topic: str, queue_id: int) -> str:
     return f"{topic_arn(session.region, topic)}:{subscription_id(topic, queue_id)}"
 
 
-def _describe(session: SqsSession, topic: str, queue: str) -> Json:
+def _describe_subscription(session: SqsSession, topic: str, queue: str) -> Json:
     return {
         "SubscriptionArn": subscription_arn(session, topic, session.context.cluster.image.topics[queue].topic_id),
         "Owner": ACCOUNT,
@@ -46,13 +52,13 @@ def _describe(session: SqsSession, topic: str, queue: str) -> Json:
     }
 
 
-async def _bindings(session: SqsSession, params: Json) -> tuple[str, list[Binding]]:
+async def _find_subscription_bindings(session: SqsSession, params: Json) -> tuple[str, list[Binding]]:
     """Return the SNS topic name and the exchange bindings that implement the subscription in the request's
     `SubscriptionArn`.
 
     Raise UnknownBinding if it has none.
     """
-    name, wanted_id = names_in(request_parameters.required_text(params, "SubscriptionArn"), "SubscriptionArn", 2)
+    name, wanted_id = parse_arn(request_parameters.required_text(params, "SubscriptionArn"), "SubscriptionArn", 2)
     with suppress(UnknownExchange):
         topic = await topic_named(session, name)
         queues = session.context.cluster.image.topics
@@ -71,7 +77,7 @@ async def subscribe(session: SqsSession, params: Json) -> Json:
 
     An existing subscription needs only the permission to describe the topic.
     """
-    name = name_at(params)
+    name = topic_name_from_params(params)
     given = request_parameters.text_mapping(params, "Attributes")
     if (protocol := request_parameters.required_text(params, "Protocol")) != "sqs":
         raise invalid_parameter_error(f"Protocol: {format_value(protocol)} is not supported; use sqs")
@@ -86,10 +92,10 @@ async def subscribe(session: SqsSession, params: Json) -> Json:
         topic = await topic_named(session, name)
     if (present := _binding_for_queue(topic, queue)) is None:
         raise NotReady("the new subscription was already removed, or has not yet reached this node")
-    result = {"SubscriptionArn": _describe(session, name, queue)["SubscriptionArn"]}
+    result = {"SubscriptionArn": _describe_subscription(session, name, queue)["SubscriptionArn"]}
     if new_binding is not None and new_binding != present:  # another request came first
         await _unbind(session, name, [new_binding])
-    if (label := subscription_label(present.label)[0]).with_attributes(given) != label:
+    if (label := parse_subscription_label(present.label)[0]).with_attributes(given) != label:
         raise invalid_parameter_error("Attributes: Subscription already exists with different attributes")
     return result
 
@@ -99,11 +105,11 @@ def _binding_for_queue(topic: ExchangeRecord, queue: str) -> Binding | None:
 
 
 async def _bind(session: SqsSession, topic: ExchangeRecord, binding: Binding) -> None:
-    request = exchanges_pb2.BindRequest(exchange=topic.name, binding=wire_binding(binding), brief=True)
+    request = exchanges_pb2.BindRequest(exchange=topic.name, binding=binding_to_proto(binding), brief=True)
     session.authorize(rpc_methods.BIND, request)
-    if (queue := queue_in(session.context.cluster.image, binding.topic)) is None:
+    if (queue := find_queue(session.context.cluster.image, binding.topic)) is None:
         raise UnknownTopic("there is no such queue")
-    if queue.is_fifo and not topic_label(topic.label).is_fifo:
+    if queue.is_fifo and not parse_topic_label(topic.label).is_fifo:
         raise invalid_parameter_error("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
     await session.call(rpc_methods.BIND, request, retry=True)
 
@@ -111,7 +117,7 @@ async def _bind(session: SqsSession, topic: ExchangeRecord, binding: Binding) ->
 async def unsubscribe(session: SqsSession, params: Json) -> Json:
     """Remove a subscription. Removing a missing one succeeds."""
     with suppress(UnknownBinding):
-        name, bindings = await _bindings(session, params)
+        name, bindings = await _find_subscription_bindings(session, params)
         await _unbind(session, name, bindings)
         await session.catch_up()
     return {}
@@ -119,16 +125,16 @@ async def unsubscribe(session: SqsSession, params: Json) -> Json:
 
 async def _unbind(session: SqsSession, topic: str, bindings: list[Binding]) -> None:
     for binding in reversed(bindings):  # the effective binding is removed last
-        request = exchanges_pb2.UnbindRequest(exchange=topic, binding=wire_binding(binding), brief=True)
+        request = exchanges_pb2.UnbindRequest(exchange=topic, binding=binding_to_proto(binding), brief=True)
         with suppress(UnknownBinding):
             await session.call(rpc_methods.UNBIND, request, retry=True)
 
 
 async def get_subscription_attributes(session: SqsSession, params: Json) -> Json:
-    name, (binding, *_) = await _bindings(session, params)
+    name, (binding, *_) = await _find_subscription_bindings(session, params)
     confirmed = {"PendingConfirmation": "false", "ConfirmationWasAuthenticated": "true"}
-    attributes = subscription_label(binding.label)[0].attributes()
-    return {"Attributes": _describe(session, name, binding.topic) | confirmed | attributes}
+    attributes = parse_subscription_label(binding.label)[0].attributes()
+    return {"Attributes": _describe_subscription(session, name, binding.topic) | confirmed | attributes}
 
 
 async def set_subscription_attributes(session: SqsSession, params: Json) -> Json:
@@ -138,14 +144,14 @@ async def set_subscription_attributes(session: SqsSession, params: Json) -> Json
     }
     refused = None
     while True:
-        name, (binding, *others) = await _bindings(session, params)
+        name, (binding, *others) = await _find_subscription_bindings(session, params)
         if binding == refused:
             raise NotReady("this node has not yet received the subscription's latest change from the controller")
-        label = subscription_label(binding.label)[0].with_attributes(given).label
+        label = parse_subscription_label(binding.label)[0].with_attributes(given).label
         request = exchanges_pb2.BindRequest(
             exchange=name,
-            binding=wire_binding(replace(binding, label=label)),
-            replaced=wire_binding(binding),
+            binding=binding_to_proto(replace(binding, label=label)),
+            replaced=binding_to_proto(binding),
             brief=True,
         )
         session.authorize(rpc_methods.BIND, request)
@@ -161,12 +167,12 @@ async def set_subscription_attributes(session: SqsSession, params: Json) -> Json
 
 def _subscriptions_page(session: SqsSession, params: Json, topics: list[ExchangeRecord]) -> Json:
     names = (f"{topic.name} {queue}" for topic in topics for queue in subscribed_queues(session, topic))
-    return page(params, "Subscriptions", names, lambda name: _describe(session, *name.split()))
+    return paginate(params, "Subscriptions", names, lambda name: _describe_subscription(session, *name.split()))
 
 
 async def list_subscriptions(session: SqsSession, params: Json) -> Json:
-    return _subscriptions_page(session, params, await all_topics(session))
+    return _subscriptions_page(session, params, await describable_topics(session))
 
 
 async def list_subscriptions_by_topic(session: SqsSession, params: Json) -> Json:
-    return _subscriptions_page(session, params, [await topic_named(session, name_at(params))])
+    return _subscriptions_page(session, params, [await topic_named(session, topic_name_from_params(params))])

@@ -12,7 +12,7 @@ from raftmq.core.metadata.exchanges import SNS, ExchangeRecord
 from raftmq.core.metadata.feature_gates import SNS_ATTRIBUTES
 from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownExchange
 from raftmq.protocols.sqs import request_parameters
-from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, queue_in
+from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, find_queue
 from raftmq.protocols.sqs.request_parameters import Json
 from raftmq.protocols.sqs.session import SqsSession
 from raftmq.protocols.sqs.sns import exchange_mapping
@@ -20,9 +20,9 @@ from raftmq.protocols.sqs.sns.exchange_mapping import (
     TopicLabel,
     invalid_parameter_error,
     is_topic,
-    names_in,
+    parse_arn,
+    parse_topic_label,
     topic_arn,
-    topic_label,
 )
 from raftmq.v1 import exchanges_pb2
 
@@ -47,11 +47,11 @@ async def topic_named(session: SqsSession, name: str, *, fresh: bool = True) -> 
     return exchange
 
 
-def name_at(params: Json, parameter: str = "TopicArn") -> str:
-    return names_in(request_parameters.required_text(params, parameter), parameter)[0]
+def topic_name_from_params(params: Json, parameter: str = "TopicArn") -> str:
+    return parse_arn(request_parameters.required_text(params, parameter), parameter)[0]
 
 
-async def all_topics(session: SqsSession) -> list[ExchangeRecord]:
+async def describable_topics(session: SqsSession) -> list[ExchangeRecord]:
     """Return the topics that the caller may describe."""
     session.authorize(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())
     await session.catch_up()
@@ -64,7 +64,7 @@ async def all_topics(session: SqsSession) -> list[ExchangeRecord]:
     ]
 
 
-def page(params: Json, field: str, names: Iterable[str], describe: Callable[[str], Json]) -> Json:
+def paginate(params: Json, field: str, names: Iterable[str], describe: Callable[[str], Json]) -> Json:
     """Return one page of a list operation. The pagination token is the last name of the previous page."""
     try:
         after = base64.b64decode(request_parameters.text(params, "NextToken"), validate=True).decode()
@@ -103,7 +103,7 @@ async def create_topic(session: SqsSession, params: Json) -> Json:
         raise NotReady("this node has not yet received the topic's metadata from the controller")
     if not is_topic(exchange):
         raise invalid_parameter_error(f"Name: is already used by an exchange of type {exchange.kind.name.lower()}")
-    present = topic_label(exchange.label)
+    present = parse_topic_label(exchange.label)
     if present.with_attributes(given) != present or not tags.items() <= present.tags.items():
         raise invalid_parameter_error("Attributes: Topic already exists with different attributes or tags")
     return {"TopicArn": topic_arn(session.region, name)}
@@ -116,14 +116,14 @@ def _serialize_label(session: SqsSession, label: TopicLabel) -> str:
     Raise ClusterTooOld if some node would ignore one of them.
     """
     if label.texts or label.message_bytes:
-        session.context.view.expect_version(SNS_ATTRIBUTES)
+        session.context.view.expect_cluster_version(SNS_ATTRIBUTES)
     return label.label
 
 
 async def delete_topic(session: SqsSession, params: Json) -> Json:
     """Delete a topic. Deleting a missing one succeeds."""
     with suppress(UnknownExchange):
-        topic = await topic_named(session, name_at(params))
+        topic = await topic_named(session, topic_name_from_params(params))
         await session.call(
             rpc_methods.DELETE_EXCHANGE, exchanges_pb2.DeleteExchangeRequest(name=topic.name), retry=True
         )
@@ -132,18 +132,18 @@ async def delete_topic(session: SqsSession, params: Json) -> Json:
 
 
 async def list_topics(session: SqsSession, params: Json) -> Json:
-    names = (topic.name for topic in await all_topics(session))
-    return page(params, "Topics", names, lambda name: {"TopicArn": topic_arn(session.region, name)})
+    names = (topic.name for topic in await describable_topics(session))
+    return paginate(params, "Topics", names, lambda name: {"TopicArn": topic_arn(session.region, name)})
 
 
 def subscribed_queues(session: SqsSession, topic: ExchangeRecord) -> list[str]:
     """Return the distinct queues that are subscribed to `topic`."""
     image = session.context.cluster.image
-    return [name for name in dict.fromkeys(binding.topic for binding in topic.bindings) if queue_in(image, name)]
+    return [name for name in dict.fromkeys(binding.topic for binding in topic.bindings) if find_queue(image, name)]
 
 
 async def get_topic_attributes(session: SqsSession, params: Json) -> Json:
-    topic = await topic_named(session, name_at(params))
+    topic = await topic_named(session, topic_name_from_params(params))
     attributes = {
         "TopicArn": topic_arn(session.region, topic.name),
         "Owner": ACCOUNT,
@@ -151,10 +151,10 @@ async def get_topic_attributes(session: SqsSession, params: Json) -> Json:
         "SubscriptionsConfirmed": str(len(subscribed_queues(session, topic))),
         "SubscriptionsDeleted": "0",
     }
-    return {"Attributes": attributes | topic_label(topic.label).attributes(attributes["TopicArn"])}
+    return {"Attributes": attributes | parse_topic_label(topic.label).attributes(attributes["TopicArn"])}
 
 
-async def _relabel(session: SqsSession, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
+async def _update_topic_metadata(session: SqsSession, name: str, change: Callable[[TopicLabel], TopicLabel]) -> Json:
     """Apply `change` to an SNS topic's stored attributes and tags. After a concurrent update, `change` is applied
     again, so that neither update is lost.
     """
@@ -167,7 +167,10 @@ async def _relabel(session: SqsSession, name: str, change: Callable[[TopicLabel]
                 "SNS attributes cannot be stored: this topic is an exchange whose free-form label is already used by "
                 "another program. Use a topic with another name"
             )
-        request.replaced_label, request.label = topic.label, _serialize_label(session, change(topic_label(topic.label)))
+        request.replaced_label, request.label = (
+            topic.label,
+            _serialize_label(session, change(parse_topic_label(topic.label))),
+        )
         try:
             await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
         except PreconditionFailed as error:
@@ -184,12 +187,16 @@ async def set_topic_attributes(session: SqsSession, params: Json) -> Json:
     given = {
         request_parameters.required_text(params, "AttributeName"): request_parameters.text(params, "AttributeValue")
     }
-    return await _relabel(session, name_at(params), lambda label: label.with_attributes(given))
+    return await _update_topic_metadata(
+        session, topic_name_from_params(params), lambda label: label.with_attributes(given)
+    )
 
 
 async def tag_resource(session: SqsSession, params: Json) -> Json:
     tags = request_parameters.text_mapping(params, "Tags")
-    return await _relabel(session, name_at(params, "ResourceArn"), lambda label: label.with_tags(label.tags | tags))
+    return await _update_topic_metadata(
+        session, topic_name_from_params(params, "ResourceArn"), lambda label: label.with_tags(label.tags | tags)
+    )
 
 
 async def untag_resource(session: SqsSession, params: Json) -> Json:
@@ -198,9 +205,9 @@ async def untag_resource(session: SqsSession, params: Json) -> Json:
     def without(label: TopicLabel) -> TopicLabel:
         return label.with_tags({key: value for key, value in label.tags.items() if key not in keys})
 
-    return await _relabel(session, name_at(params, "ResourceArn"), without)
+    return await _update_topic_metadata(session, topic_name_from_params(params, "ResourceArn"), without)
 
 
 async def list_tags_for_resource(session: SqsSession, params: Json) -> Json:
-    tags = topic_label((await topic_named(session, name_at(params, "ResourceArn"))).label).tags
+    tags = parse_topic_label((await topic_named(session, topic_name_from_params(params, "ResourceArn"))).label).tags
     return {"Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}

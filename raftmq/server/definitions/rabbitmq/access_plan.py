@@ -28,8 +28,8 @@ from raftmq.core.metadata.users import check_name
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions, Permission, TopicPermission, User
-from raftmq.server.definitions.rabbitmq.import_plan import Remarks, default_destination
-from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, expand, matcher
+from raftmq.server.definitions.rabbitmq.import_plan import Remarks, default_target_vhost
+from raftmq.server.definitions.rabbitmq.name_patterns import NameSet, compile_matcher, expand_to_name_set
 
 READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = map(int, Operation)
 _GRANTS: Mapping[str, Mapping[Resource, int]] = {
@@ -90,12 +90,12 @@ class _AccessPlanner:
     def __init__(self, definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> None:
         self._definitions = definitions
         self._vhosts = dict[str | None, VirtualHost](vhosts.items())
-        self._vhosts[None] = default_destination(vhosts)
+        self._vhosts[None] = default_target_vhost(vhosts)
         self._plan = AccessPlan()
-        self._known_names = defaultdict[str | None, set[str]](lambda: {DEFAULT_EXCHANGE, *BUILT_IN})
+        self._resource_names_by_vhost = defaultdict[str | None, set[str]](lambda: {DEFAULT_EXCHANGE, *BUILT_IN})
         for resource in (*definitions.queues, *definitions.exchanges):
-            self._known_names[resource.vhost].update([resource.name] if resource.name else ())
-        self._cannot_purge = {
+            self._resource_names_by_vhost[resource.vhost].update([resource.name] if resource.name else ())
+        self._users_without_purge = {
             permission.user for permission in definitions.permissions if not _may_alter_group(permission)
         }
 
@@ -124,7 +124,7 @@ class _AccessPlanner:
     def _plan_user(self, user: User) -> None:
         plan = self._plan
         try:
-            make = _password_of(user)
+            make = _password_verifier_factory(user)
         except (ValueError, InvalidArgument) as error:
             plan.left_out.add("users", str(error), user.name)
             return
@@ -140,7 +140,7 @@ class _AccessPlanner:
         tags = (f"{tag} of {user.name}" for tag in user.tags)
         plan.left_out.add("user tags", "raftmq has roles instead: grant one with 'raftmq acl grant'", *tags)
 
-    def _add(self, user: str, resource: Resource, name: str, allow: int = 0, deny: int = 0) -> None:
+    def _add_rule(self, user: str, resource: Resource, name: str, allow: int = 0, deny: int = 0) -> None:
         rules = self._plan.users[user].rules
         existing_rule = rules.get((resource, name), Rule(user, resource, name))
         rules[resource, name] = Rule(user, resource, name, existing_rule.allow | allow, existing_rule.deny | deny)
@@ -151,28 +151,28 @@ class _AccessPlanner:
         names = {}
         denied = {}
         for verb in _GRANTS:
-            names[verb], denied[verb] = self._rule_names(permission, verb)
-        if all(resource_names == [vhost.wildcard] for resource_names in names.values()):
+            names[verb], denied[verb] = self._pattern_to_acl_names(permission, verb)
+        if all(resource_names == [vhost.acl_wildcard] for resource_names in names.values()):
             for resource, operations in _FULL_ACCESS.items():
-                self._add(user, resource, vhost.wildcard, operations)
+                self._add_rule(user, resource, vhost.acl_wildcard, operations)
         else:
             # Denying `describe` would hide the names that another pattern allows, unless all patterns are the same.
-            deniable = ALL_OPERATIONS if _has_one_pattern(permission) else ALL_OPERATIONS & ~DESCRIBE
+            deniable = ALL_OPERATIONS if _has_identical_patterns(permission) else ALL_OPERATIONS & ~DESCRIBE
             for verb, grants in _GRANTS.items():
                 for resource, operations in grants.items():
                     for name in names[verb]:
-                        self._add(user, resource, name, operations)
+                        self._add_rule(user, resource, name, operations)
                     for name in denied[verb] if operations & deniable else ():
-                        self._add(user, resource, name, deny=operations & deniable)
-        if matcher(permission.write)(DEFAULT_EXCHANGE):
-            self._add(user, Resource.TOPIC, vhost.wildcard, WRITE)
-        if names["read"] and user in self._cannot_purge:
-            self._add(user, Resource.GROUP, GROUP, READ)
+                        self._add_rule(user, resource, name, deny=operations & deniable)
+        if compile_matcher(permission.write)(DEFAULT_EXCHANGE):
+            self._add_rule(user, Resource.TOPIC, vhost.acl_wildcard, WRITE)
+        if names["read"] and user in self._users_without_purge:
+            self._add_rule(user, Resource.GROUP, GROUP, READ)
             self._plan.left_out.add("permissions to purge queues", NO_PURGE, user)
         elif names["read"]:
-            self._add(user, Resource.GROUP, GROUP, READ | ALTER)
+            self._add_rule(user, Resource.GROUP, GROUP, READ | ALTER)
 
-    def _rule_names(self, permission: Permission, verb: str) -> tuple[list[str], list[str]]:
+    def _pattern_to_acl_names(self, permission: Permission, verb: str) -> tuple[list[str], list[str]]:
         """Translate one regular expression of a RabbitMQ permission (configure, read or write) to ACL resource names.
         Return the names and prefixes to allow, and the prefixes to deny.
 
@@ -181,10 +181,10 @@ class _AccessPlanner:
         """
         pattern = getattr(permission, verb)
         vhost = self._vhosts[permission.vhost]
-        expansion = expand(pattern)
-        if expansion.is_everything:
-            return [vhost.wildcard], []
-        matched = {*expansion.names, *filter(matcher(pattern), self._known_names[permission.vhost])}
+        expansion = expand_to_name_set(pattern)
+        if expansion.matches_everything:
+            return [vhost.acl_wildcard], []
+        matched = {*expansion.names, *filter(compile_matcher(pattern), self._resource_names_by_vhost[permission.vhost])}
         shortest = {
             prefix for prefix in expansion.prefixes if not prefix.startswith(tuple(expansion.prefixes - {prefix}))
         }
@@ -216,8 +216,8 @@ class _AccessPlanner:
         for verb, operation, action in (("write", WRITE, "publishing to"), ("read", ALTER, "binding to")):
             pattern = getattr(restriction, verb)
             # A routing key may be empty, unlike a name, so ".+" is a restriction.
-            if exchange and not (expand(pattern).is_everything and matcher(pattern)("")):
-                self._add(restriction.user, Resource.EXCHANGE, exchange, deny=operation)
+            if exchange and not (expand_to_name_set(pattern).matches_everything and compile_matcher(pattern)("")):
+                self._add_rule(restriction.user, Resource.EXCHANGE, exchange, deny=operation)
                 why = f"ACLs cannot limit routing keys, so {action} the exchange is denied altogether"
                 self._plan.left_out.add("topic permissions", why, f"{verb} of {restriction.user} on {exchange}")
 
@@ -235,20 +235,23 @@ def _may_alter_group(permission: Permission) -> bool:
 
     Only then does `alter` on the group "amqp", which applies to all visible queues, allow nothing new.
     """
-    if expand(permission.configure).is_everything and expand(permission.read).is_everything:
+    if (
+        expand_to_name_set(permission.configure).matches_everything
+        and expand_to_name_set(permission.read).matches_everything
+    ):
         return True
-    return _has_one_pattern(permission)
+    return _has_identical_patterns(permission)
 
 
-def _has_one_pattern(permission: Permission) -> bool:
+def _has_identical_patterns(permission: Permission) -> bool:
     """Return whether a permission has one pattern for configure, read and write, and that pattern does not match the
     default exchange, which would let the user publish to any queue.
     """
     is_same = permission.configure == permission.read == permission.write
-    return is_same and not matcher(permission.write)(DEFAULT_EXCHANGE)
+    return is_same and not compile_matcher(permission.write)(DEFAULT_EXCHANGE)
 
 
-def _password_of(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
+def _password_verifier_factory(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
     """Return a function that derives a user's password verifiers (salted hashes), or None if there is no password.
 
     A blank password counts as none: RabbitMQ stores its hash, but never accepts it.

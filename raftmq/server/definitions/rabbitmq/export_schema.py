@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 
-def _as_table(value: Any) -> Any:
+def _erlang_table_to_dict(value: Any) -> Any:
     """Convert a table that Erlang wrote as a list of pairs, or as an empty list, to a dict."""
     is_pairs = isinstance(value, list) and all(
         isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str) for pair in value
@@ -21,12 +21,12 @@ def _as_table(value: Any) -> Any:
     return value
 
 
-def _as_list(value: Any) -> Any:
+def _split_legacy_tags(value: Any) -> Any:
     """Convert the comma-separated tags of older exports to a list."""
     return value.replace(",", " ").split() if isinstance(value, str) else value or []
 
 
-Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
+Table = Annotated[dict[str, Any], BeforeValidator(_erlang_table_to_dict)]
 
 
 VOID = "undefined"
@@ -95,7 +95,7 @@ class Policy(VhostObject):
     definition: Table
 
 
-class Parameter(VhostObject):
+class RuntimeParameter(VhostObject):
     """An exported runtime parameter, such as a shovel, a federation upstream or a limit."""
 
     component: str
@@ -117,7 +117,7 @@ class VhostSettings(ExportSection):
     """The settings of a virtual host. Depending on its release, RabbitMQ exports them in `metadata` or beside it."""
 
     default_queue_type: Any = None
-    metadata: Annotated[VhostMetadata, BeforeValidator(_as_table)] = VhostMetadata()
+    metadata: Annotated[VhostMetadata, BeforeValidator(_erlang_table_to_dict)] = VhostMetadata()
 
     @property
     def queue_type(self) -> str:
@@ -137,7 +137,7 @@ class User(NamedObject):
     password: Any = Field(None, repr=False)
     password_hash: Any = Field(None, repr=False)
     hashing_algorithm: Any = None
-    tags: Annotated[list[str], BeforeValidator(_as_list)] = []
+    tags: Annotated[list[str], BeforeValidator(_split_legacy_tags)] = []
 
 
 class Permission(VhostObject):
@@ -166,7 +166,7 @@ class Definitions(VhostSettings):
     bindings: list[ExportedBinding] = []
     policies: list[Policy] = []
     operator_policies: list[Policy] = []
-    parameters: list[Parameter] = []
+    parameters: list[RuntimeParameter] = []
     global_parameters: list[NamedObject] = []
     users: list[User] = []
     permissions: list[Permission] = []
@@ -175,7 +175,7 @@ class Definitions(VhostSettings):
 
     @model_validator(mode="before")
     @classmethod
-    def _with_operator_policies(cls, document: dict[str, Any]) -> dict[str, Any]:
+    def _extract_operator_policies(cls, document: dict[str, Any]) -> dict[str, Any]:
         """Move the operator policies, which RabbitMQ exports among the parameters, to a field of their own."""
         if not isinstance(parameters := document.get("parameters"), list):
             return document
@@ -186,7 +186,7 @@ class Definitions(VhostSettings):
         for parameter in parameters:
             if isinstance(parameter, dict) and parameter.get("component") == "operator_policy":
                 named = {key: value for key, value in parameter.items() if key not in ("component", "value")}
-                value = _as_table(parameter.get("value"))
+                value = _erlang_table_to_dict(parameter.get("value"))
                 policies.append(named | value if isinstance(value, dict) else named)
             else:
                 others.append(parameter)

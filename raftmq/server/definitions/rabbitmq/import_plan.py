@@ -24,14 +24,14 @@ from raftmq.core.metadata.policy_definitions import (
     ALTERNATE_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
     EXCHANGE,
-    dead_letters_anywhere,
     decode,
     effective_arguments,
+    may_dead_letter_to_any_queue,
 )
 from raftmq.core.metadata.virtual_hosts import QUEUE_TYPES
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
+from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, to_queue_group_settings
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.field_tables import SHORT_BYTES_MAX
 from raftmq.server.definitions.rabbitmq.export_schema import (
@@ -94,10 +94,10 @@ class Queue:
         return int(self.governed.arguments.get("x-expires", 0))
 
     @property
-    def by_policy(self) -> dict[str, Any]:
+    def policy_overrides(self) -> dict[str, Any]:
         """The raftmq queue settings that RabbitMQ policies override."""
-        own_settings = asdict(group_settings(self.declared, self.vhost))
-        governed = asdict(group_settings(self.governed, self.vhost))
+        own_settings = asdict(to_queue_group_settings(self.declared, self.vhost))
+        governed = asdict(to_queue_group_settings(self.governed, self.vhost))
         return {name: value for name, value in governed.items() if value != own_settings[name]}
 
 
@@ -128,14 +128,14 @@ class Plan:
     """The policies, in the order in which they must be stored."""
 
     @cached_property
-    def _image(self) -> MetadataImage:
+    def _image_with_policies(self) -> MetadataImage:
         return MetadataImage(ranked_policies=index_policies(self.policies))
 
     def policy_of(self, name: str, kind: str) -> AppliedPolicy | None:
         """Return the imported RabbitMQ policies that apply to an exchange, or to a queue of the type `kind`."""
-        return matching_policies(self._image, self.vhost.prefix, name, kind)
+        return matching_policies(self._image_with_policies, self.vhost.prefix, name, kind)
 
-    def leave_policies_to_cluster(self) -> None:
+    def undo_policy_effects(self) -> None:
         """Undo the effects of RabbitMQ policies on the queues and exchanges to import, because the cluster will apply
         the imported policies itself.
         """
@@ -146,30 +146,30 @@ class Plan:
                 self.exchanges[key] = replace(exchange, alternate="")
 
 
-def plan_of(definitions: Definitions, vhost: str, into: VirtualHost | None = None) -> Plan:
+def plan_vhost_import(definitions: Definitions, vhost: str, into: VirtualHost | None = None) -> Plan:
     """Plan the import of the file's virtual host `vhost`, by default into the virtual host of the same name."""
     return _Planner(definitions, vhost, into or VirtualHost(vhost)).plan()
 
 
-def plans_of(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> list[Plan]:
+def plan_vhost_imports(definitions: Definitions, vhosts: Mapping[str, VirtualHost]) -> list[Plan]:
     """Plan the import of several virtual hosts. `vhosts` maps their names in the file to those of the cluster."""
     parts = defaultdict[str | None, list[tuple[str, VhostObject]]](list)
     for kind in _OF_VHOST:
         for item in getattr(definitions, kind):
             parts[item.vhost].append((kind, item))
     plans = []
-    default = default_destination(vhosts)
+    default = default_target_vhost(vhosts)
     exported = {vhost.name: [vhost] for vhost in definitions.vhosts}
     top_level: dict[str, Any] = {key: getattr(definitions, key) for key in VhostSettings.model_fields}
     for name, into in vhosts.items():
         things = [*parts[name], *(parts[None] if into == default else ())]
         lists: dict[str, Any] = {kind: [item for its_kind, item in things if its_kind == kind] for kind in _OF_VHOST}
         lists |= {"vhosts": exported.get(name, []), **(top_level if into == default else {})}
-        plans.append(plan_of(Definitions.model_construct(**lists), name, into))
+        plans.append(plan_vhost_import(Definitions.model_construct(**lists), name, into))
     return plans
 
 
-def left_out_of_file(definitions: Definitions) -> Remarks:
+def skipped_global_definitions(definitions: Definitions) -> Remarks:
     """Return what is skipped of the parts of the file that belong to no virtual host and no user."""
     left_out = Remarks()
     left_out.add("keys", NO_EQUAL, *(key for key in definitions.unused_keys() if key not in _ABOUT_THE_FILE))
@@ -178,7 +178,7 @@ def left_out_of_file(definitions: Definitions) -> Remarks:
     return left_out
 
 
-def default_destination(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
+def default_target_vhost(vhosts: Mapping[str, VirtualHost]) -> VirtualHost:
     """Return the virtual host into which to import objects that have no ``vhost`` field, as in RabbitMQ's export of a
     single virtual host.
     """
@@ -189,14 +189,14 @@ class _Planner:
     def __init__(self, definitions: Definitions, vhost: str, into: VirtualHost) -> None:
         self._definitions = definitions
         self._vhost = vhost
-        self._key = into.broker_name
+        self._to_broker_name = into.broker_name
         self._plan = Plan(into)
-        self._leave_out = self._plan.left_out.add
-        self._exchanges = {self._key(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
+        self._report_skipped = self._plan.left_out.add
+        self._exchanges = {self._to_broker_name(name): Declaration(name, type=kind) for name, kind in BUILT_IN.items()}
         """All exchanges that the plan may need."""
-        self._queue_type = ""
+        self._default_queue_type = ""
         """The default queue type in the file, which raftmq may not support."""
-        self._dead_letter_anywhere: set[str] = set()
+        self._keyless_dead_letter_policies: set[str] = set()
         """The names of the policies that dead-letter to the default exchange without a routing key."""
 
     def _in_this_vhost(self, things: Iterable[P]) -> list[P]:
@@ -207,19 +207,19 @@ class _Planner:
         self._plan_vhost_settings()
         for is_operator, policies in ((False, definitions.policies), (True, definitions.operator_policies)):
             converted_policies = convert_policies(
-                self._in_this_vhost(policies), self._plan.vhost, self._leave_out, is_operator=is_operator
+                self._in_this_vhost(policies), self._plan.vhost, self._report_skipped, is_operator=is_operator
             )
             self._plan.policies += converted_policies
         for policy in self._in_this_vhost(definitions.policies):
-            if dead_letters_anywhere(policy.definition):
-                self._dead_letter_anywhere.add(policy.name)
+            if may_dead_letter_to_any_queue(policy.definition):
+                self._keyless_dead_letter_policies.add(policy.name)
                 self._plan.changed.add("policies", _ONLY_IMPORTED_QUEUES, policy.name)
         for queue in self._in_this_vhost(definitions.queues):
             self._queue(queue)
         for exchange in self._in_this_vhost(definitions.exchanges):
             self._plan_exchange(exchange)
         for key, declared in self._exchanges.items():
-            if local_name(key) not in BUILT_IN or self._alternate(declared):
+            if local_name(key) not in BUILT_IN or self._alternate_exchange(declared):
                 self._add_exchange(key)
         for bound in self._in_this_vhost(definitions.bindings):
             self._plan_binding(bound)
@@ -231,11 +231,15 @@ class _Planner:
         named = [vhost for vhost in self._definitions.vhosts if vhost.name == self._vhost]
         for vhost in named:
             self._plan.left_out.add_unused_keys(vhost, f"virtual host {vhost.name}")
-        self._queue_type = next((holder.queue_type for holder in (*named, self._definitions) if holder.queue_type), "")
-        if self._queue_type in QUEUE_TYPES:
-            self._plan.default_queue_type = self._queue_type
-        elif self._queue_type:
-            self._leave_out("default queue types", f"it must be {' or '.join(QUEUE_TYPES)}", self._queue_type)
+        self._default_queue_type = next(
+            (holder.queue_type for holder in (*named, self._definitions) if holder.queue_type), ""
+        )
+        if self._default_queue_type in QUEUE_TYPES:
+            self._plan.default_queue_type = self._default_queue_type
+        elif self._default_queue_type:
+            self._report_skipped(
+                "default queue types", f"it must be {' or '.join(QUEUE_TYPES)}", self._default_queue_type
+            )
 
     def _report_unused_keys(self) -> None:
         definitions = self._definitions
@@ -250,7 +254,7 @@ class _Planner:
 
     def _report_unsupported(self) -> None:
         definitions = self._definitions
-        leave_out = self._leave_out
+        leave_out = self._report_skipped
         for parameter in self._in_this_vhost(definitions.parameters):
             why = (
                 "use 'raftmq rabbitmq move --follow' to move a queue's messages continuously"
@@ -259,13 +263,13 @@ class _Planner:
             )
             leave_out(f"{parameter.component} parameters", why, parameter.name)
 
-    def _is_new(self, resource: QueueOrExchange, what: str, existing: Mapping[str, object]) -> bool:
+    def _is_name_available(self, resource: QueueOrExchange, what: str, existing: Mapping[str, object]) -> bool:
         if not 0 < len(resource.name.encode()) <= SHORT_BYTES_MAX:
-            self._leave_out(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", resource.name)
+            self._report_skipped(what, f"a name must be 1 to {SHORT_BYTES_MAX} bytes long", resource.name)
         elif resource.name.startswith("amq."):
-            self._leave_out(what, "names that begin with amq. are reserved", resource.name)
-        elif self._key(resource.name) in existing:
-            self._leave_out(what, "another entry in the file maps to the same name in raftmq", resource.name)
+            self._report_skipped(what, "names that begin with amq. are reserved", resource.name)
+        elif self._to_broker_name(resource.name) in existing:
+            self._report_skipped(what, "another entry in the file maps to the same name in raftmq", resource.name)
         else:
             return True
         return False
@@ -274,12 +278,12 @@ class _Planner:
 
     def _queue(self, queue: QueueOrExchange) -> None:
         kind = queue.arguments.get("x-queue-type")
-        kind = kind if kind not in (None, VOID) else queue.type or self._queue_type or "classic"
+        kind = kind if kind not in (None, VOID) else queue.type or self._default_queue_type or "classic"
         if not queue.durable or queue.auto_delete:
-            self._leave_out("queues", TEMPORARY, queue.name)
+            self._report_skipped("queues", TEMPORARY, queue.name)
         elif kind not in ("classic", "quorum", "stream"):
-            self._leave_out("queues", f"the queue type {kind} is not supported", queue.name)
-        elif self._is_new(queue, "queues", self._plan.queues):
+            self._report_skipped("queues", f"the queue type {kind} is not supported", queue.name)
+        elif self._is_name_available(queue, "queues", self._plan.queues):
             arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
             if kind != "classic" or queue.arguments.get("x-queue-type") == kind:
                 arguments["x-queue-type"] = kind
@@ -287,7 +291,7 @@ class _Planner:
             own_arguments = governed = declared.arguments
             if (policy := self._plan.policy_of(queue.name, kind)) is not None:
                 definition = decode(policy.definition)
-                if policy.name in self._dead_letter_anywhere and DEAD_LETTER_EXCHANGE not in definition:
+                if policy.name in self._keyless_dead_letter_policies and DEAD_LETTER_EXCHANGE not in definition:
                     own_arguments = {_DEAD_EXCHANGE: "", **own_arguments}
                 governed = effective_arguments(own_arguments, definition)
                 if _DEAD_EXCHANGE not in governed:
@@ -298,12 +302,12 @@ class _Planner:
                 replace(declared, arguments=own_arguments),
                 self._plan.vhost,
             )
-            self._plan.queues[self._key(queue.name)] = planned
+            self._plan.queues[self._to_broker_name(queue.name)] = planned
 
     def _to_declaration(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
         if len(usable) < len(arguments):
-            self._leave_out("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
+            self._report_skipped("arguments", "the queue has no dead-letter exchange", f"{_DEAD_KEY} of {name}")
         return declarations.parse_queue_declaration(name, True, False, False, usable)
 
     def _supported_arguments(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
@@ -316,12 +320,12 @@ class _Planner:
             try:
                 taken = declarations.parse_queue_declaration(queue, True, False, False, {**beside, name: value})
             except AmqpError:
-                self._leave_out("arguments", UNKNOWN, shown)
+                self._report_skipped("arguments", UNKNOWN, shown)
                 continue
             if name in taken.arguments:
                 supported[name] = value
             else:
-                self._leave_out("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
+                self._report_skipped("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
         return supported
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
@@ -329,39 +333,41 @@ class _Planner:
     def _plan_exchange(self, exchange: QueueOrExchange) -> None:
         if exchange.name in BUILT_IN or not exchange.name:
             shown = (f"{name}={value!r} of {exchange.name}" for name, value in exchange.arguments.items())
-            self._leave_out("arguments", "a built-in exchange has none", *shown)
+            self._report_skipped("arguments", "a built-in exchange has none", *shown)
             return
         if not exchange.durable:
-            self._leave_out("exchanges", TEMPORARY, exchange.name)
-        elif self._is_new(exchange, "exchanges", self._exchanges):
+            self._report_skipped("exchanges", TEMPORARY, exchange.name)
+        elif self._is_name_available(exchange, "exchanges", self._exchanges):
             arguments = {
                 name: value
                 for name, value in exchange.arguments.items()
                 if name in (HASH_HEADER, HASH_PROPERTY) or _is_supported_exchange_argument(name, value)
             }
             try:
-                declared = self._exchanges[self._key(exchange.name)] = declarations.parse_exchange_declaration(
-                    exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
+                declared = self._exchanges[self._to_broker_name(exchange.name)] = (
+                    declarations.parse_exchange_declaration(
+                        exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
+                    )
                 )
             except AmqpError as error:
-                self._leave_out("exchanges", str(error).partition(" - ")[2], exchange.name)
+                self._report_skipped("exchanges", str(error).partition(" - ")[2], exchange.name)
                 return
             for name, value in exchange.arguments.items():
                 if name not in declared.arguments:
-                    self._leave_out("arguments", NO_EQUAL, f"{name}={value!r} of {exchange.name}")
+                    self._report_skipped("arguments", NO_EQUAL, f"{name}={value!r} of {exchange.name}")
 
-    def _alternate(self, exchange: Declaration) -> str:
+    def _alternate_exchange(self, exchange: Declaration) -> str:
         """Return the alternate exchange that the exchange's arguments or its policy name."""
         policy = self._plan.policy_of(exchange.name, EXCHANGE)
         given = {} if policy is None else decode(policy.definition)
-        return self._key(str(exchange.arguments.get(ALTERNATE_EXCHANGE, given.get(ALTERNATE_EXCHANGE, ""))))
+        return self._to_broker_name(str(exchange.arguments.get(ALTERNATE_EXCHANGE, given.get(ALTERNATE_EXCHANGE, ""))))
 
     def _add_exchange(self, key: str) -> None:
         """Add an exchange to the plan, after the chain of alternate exchanges that it depends on."""
         planned = self._plan.exchanges
         chain = {}
         while key in self._exchanges and key not in planned and key not in chain:
-            chain[key] = self._alternate(self._exchanges[key])
+            chain[key] = self._alternate_exchange(self._exchanges[key])
             key = chain[key]
         for key, alternate in reversed(chain.items()):
             exchange = Exchange(self._exchanges[key])
@@ -369,7 +375,7 @@ class _Planner:
                 exchange = replace(exchange, alternate=alternate)
             elif alternate not in ("", key) and ALTERNATE_EXCHANGE not in exchange.declared.arguments:
                 # If the alternate were an argument, the AMQP listener would find it in the label later.
-                self._leave_out(
+                self._report_skipped(
                     "keys of policies", _NO_ALTERNATE, f"{ALTERNATE_EXCHANGE}={alternate} for {exchange.declared.name}"
                 )
             planned[key] = exchange
@@ -377,22 +383,22 @@ class _Planner:
     # -- bindings ----------------------------------------------------------------------------------------------------
 
     def _plan_binding(self, bound: ExportedBinding) -> None:
-        source = self._key(bound.source)
-        to = self._key(bound.destination)
+        source = self._to_broker_name(bound.source)
+        to = self._to_broker_name(bound.destination)
         if not source:
             return  # every queue is bound to the default exchange
         to_queue = bound.destination_type == "queue"
         if source not in self._exchanges or to not in (self._plan.queues if to_queue else self._exchanges):
-            self._leave_out("bindings", LOOSE, str(bound))
+            self._report_skipped("bindings", LOOSE, str(bound))
             return
         kind = self._exchanges[source].kind
         arguments = {name: None if value == VOID else value for name, value in bound.arguments.items()}
         topic, exchange = (to, "") if to_queue else ("", to)
         try:
-            binding = declarations.binding_of(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
+            binding = declarations.build_binding(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
             check_binding(ExchangeRecord(source, kind), binding)
         except (AmqpError, InvalidArgument, OverflowError) as error:
-            self._leave_out("bindings", str(error), str(bound))
+            self._report_skipped("bindings", str(error), str(bound))
             return
         if arguments != bound.arguments:
             why = f'"{VOID}" matches any value, because RabbitMQ exports a header without a value that way'

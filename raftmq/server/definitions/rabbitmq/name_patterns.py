@@ -39,14 +39,14 @@ class NameSet:
     """Whether the expression matches no other name."""
 
     @property
-    def is_everything(self) -> bool:
+    def matches_everything(self) -> bool:
         return "" in self.prefixes
 
     def __contains__(self, name: str) -> bool:
         return name in self.names or name.startswith(tuple(self.prefixes))
 
 
-def matcher(pattern: str) -> Callable[[str], bool]:
+def compile_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a function that matches a name as RabbitMQ does: by bytes, and anywhere in the name.
 
     It matches nothing if the pattern is empty or invalid, or may have another meaning in Python.
@@ -58,13 +58,13 @@ def matcher(pattern: str) -> Callable[[str], bool]:
     return lambda _name: False
 
 
-def expand(pattern: str) -> NameSet:
+def expand_to_name_set(pattern: str) -> NameSet:
     """Return the names and prefixes that `pattern` matches. As in RabbitMQ, an empty pattern matches nothing."""
     try:
         sequences = _Expander(pattern or "^$", frozenset([_ANY])).parse()
     except ValueError:
         return NameSet(is_complete=False)
-    parts = [_names_of(sequence) for sequence in sequences]
+    parts = [_sequence_to_name_set(sequence) for sequence in sequences]
     prefixes = frozenset[str]().union(*(part.prefixes for part in parts))
     if "" in prefixes:
         return NameSet(prefixes=frozenset([""]))
@@ -89,10 +89,10 @@ class _Expander(RegexParser[list[_Sequence]]):
         return frozenset(char)
 
     def _parse_quantifiers(self, part: list[_Sequence]) -> list[_Sequence]:
-        start = self._at
-        last = self._text[self._at - 1]
+        start = self._cursor
+        last = self._text[self._cursor - 1]
         repeated = super()._parse_quantifiers(part)
-        quantifier = self._text[start : self._at]
+        quantifier = self._text[start : self._cursor]
         is_group = last == ")"
         is_wildcard = quantifier in ("*", "+") and part == [(_ANY,)] and not is_group
         # After a non-ASCII character, a question mark applies to its last byte.
@@ -108,23 +108,23 @@ class _Expander(RegexParser[list[_Sequence]]):
         return [(_START if char == "^" else _END,)]
 
     def _concatenation(self, parts: list[list[_Sequence]]) -> list[_Sequence]:
-        _check_count(prod(map(len, parts)))
+        _check_alternatives_limit(prod(map(len, parts)))
         return [tuple(chain(*choices)) for choices in product(*parts)]
 
     def _alternation(self, options: list[list[_Sequence]]) -> list[_Sequence]:
-        _check_count(sum(map(len, options)))
+        _check_alternatives_limit(sum(map(len, options)))
         return list(chain(*options))
 
     def _repetition(self, part: list[_Sequence], low: int, high: int | None) -> list[_Sequence]:
         return [*part, ()] if high == 1 else [(_SOME if low else _REST,)]
 
 
-def _check_count(alternatives: int) -> None:
+def _check_alternatives_limit(alternatives: int) -> None:
     if alternatives > ALTERNATIVES_MAX:
         raise ValueError("the pattern has too many alternatives")
 
 
-def _names_of(sequence: _Sequence) -> NameSet:
+def _sequence_to_name_set(sequence: _Sequence) -> NameSet:
     is_anchored = sequence[:1] == (_START,)
     is_closed = sequence[-1:] == (_END,)
     body = list(sequence[is_anchored : len(sequence) - is_closed])

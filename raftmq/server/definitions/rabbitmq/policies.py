@@ -7,7 +7,12 @@ from dataclasses import replace
 
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policies import PolicySet, validate_policy
-from raftmq.core.metadata.policy_definitions import DEAD_LETTER_EXCHANGE, check_key, dead_letters_anywhere, encode
+from raftmq.core.metadata.policy_definitions import (
+    DEAD_LETTER_EXCHANGE,
+    check_key,
+    encode,
+    may_dead_letter_to_any_queue,
+)
 from raftmq.errors import InvalidArgument
 from raftmq.server.definitions.rabbitmq.export_schema import Policy
 
@@ -31,10 +36,10 @@ def convert_policies(
                 definition[key] = value
             except InvalidArgument as error:
                 leave_out("keys of policies", error.message, f"{key}={value!r} of {policy.name}")
-        if dead_letters_anywhere(definition):
+        if may_dead_letter_to_any_queue(definition):
             exchange = definition.pop(DEAD_LETTER_EXCHANGE)
             # Otherwise the planner gives it to the imported queues, and says so.
-            if is_operator or not dead_letters_anywhere(policy.definition):
+            if is_operator or not may_dead_letter_to_any_queue(policy.definition):
                 why = "the default exchange needs a dead-letter routing key"
                 leave_out("keys of policies", why, f"{DEAD_LETTER_EXCHANGE}={exchange!r} of {policy.name}")
         stored = PolicySet(vhost.name, policy.name, policy.pattern, "{}", policy.apply_to, policy.priority, is_operator)

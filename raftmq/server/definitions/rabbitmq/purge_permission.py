@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 
-from raftmq.common.auth.acl_rules import EVERYONE, Resource, Rule, Rules, rights, with_rules
+from raftmq.common.auth.acl_rules import EVERYONE, Resource, Rule, Rules, allowed_operations, with_rules
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.server.definitions.rabbitmq.access_plan import ALTER, DELETE, DESCRIBE, NO_PURGE, READ, AccessPlan
 
@@ -20,7 +20,7 @@ ALREADY_ALTERS = (
 )
 
 
-def limit_purging(plan: AccessPlan, present: Iterable[Rule]) -> None:
+def drop_unsafe_purge_rules(plan: AccessPlan, present: Iterable[Rule]) -> None:
     """Remove from the import `plan`, and report, the ACL rules that would let a user alter, and so purge, a queue that
     it may not read and delete.
 
@@ -31,18 +31,18 @@ def limit_purging(plan: AccessPlan, present: Iterable[Rule]) -> None:
         by_user[rule.user].append(rule)
     for name, user in plan.users.items():
         existing = [*by_user[name], *by_user[EVERYONE]]
-        if not _extends(name, existing, user.rules.values()):
+        if not _adds_alter_access(name, existing, user.rules.values()):
             continue
         if (group := user.rules.get((Resource.GROUP, GROUP))) is not None:
             user.rules[Resource.GROUP, GROUP] = replace(group, allow=group.allow & ~ALTER)
-        if _extends(name, existing, user.rules.values()):
+        if _adds_alter_access(name, existing, user.rules.values()):
             user.rules.clear()
             plan.left_out.add("permissions", ALREADY_ALTERS, name)
         else:
             plan.left_out.add("permissions to purge queues", NO_PURGE, name)
 
 
-def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
+def _adds_alter_access(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
     merged = {rule.key: rule for rule in existing}
     for rule in added:
         existing_rule = merged.get(rule.key, rule)
@@ -51,11 +51,14 @@ def _extends(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
     after = with_rules({}, [*merged.values()])
     # Permissions differ only where a rule begins to match, so the names in the rules stand for all queues.
     names = {rule.name for rule in merged.values() if rule.resource is Resource.TOPIC}
-    return any(_only_alters(after, user, name) and not _only_alters(before, user, name) for name in names)
+    return any(
+        _may_purge_without_full_access(after, user, name) and not _may_purge_without_full_access(before, user, name)
+        for name in names
+    )
 
 
-def _only_alters(rules: Rules, user: str, queue: str) -> bool:
+def _may_purge_without_full_access(rules: Rules, user: str, queue: str) -> bool:
     """Return whether the ACLs let the user alter, and so purge, an AMQP queue on which it lacks `read` or `delete`."""
-    allowed = rights(rules, user, Resource.TOPIC, queue)
-    may_alter = allowed & DESCRIBE and rights(rules, user, Resource.GROUP, GROUP) & ALTER
+    allowed = allowed_operations(rules, user, Resource.TOPIC, queue)
+    may_alter = allowed & DESCRIBE and allowed_operations(rules, user, Resource.GROUP, GROUP) & ALTER
     return bool(may_alter) and allowed & (READ | DELETE) != READ | DELETE

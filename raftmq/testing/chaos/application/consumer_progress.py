@@ -24,11 +24,11 @@ class ProgressWatcher:
     def __init__(self, plan: ApplicationPlan, client: Client, recorder: Recorder) -> None:
         self._client = client
         self._recorder = recorder
-        self._readers: dict[str, Callable[[], Awaitable[Counts | None]]] = {
-            **{queue.title: partial(self._read_queue, queue) for queue in plan.queues},
-            **{f"group {group}": partial(self._read_group, group) for group in plan.groups},
+        self._count_readers: dict[str, Callable[[], Awaitable[Counts | None]]] = {
+            **{queue.title: partial(self._read_queue_counts, queue) for queue in plan.queues},
+            **{f"group {group}": partial(self._read_group_counts, group) for group in plan.groups},
         }
-        self._latest: dict[str, Counts] = {}
+        self._latest_counts: dict[str, Counts] = {}
         self._takeover_ms: dict[str, int] = {}
         self._takeover_max_ms = round(plan.timeout * 1000)
 
@@ -40,34 +40,34 @@ class ProgressWatcher:
     @property
     def idle(self) -> list[str]:
         """The queues and consumer groups that do not exist yet, or in which no message has been processed."""
-        return [source for source in self._readers if not self._latest.get(source, {}).get("done")]
+        return [source for source in self._count_readers if not self._latest_counts.get(source, {}).get("done")]
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        await asyncio.gather(*map(self._poll, self._readers))
+        await asyncio.gather(*map(self._poll, self._count_readers))
 
     async def is_drained(self) -> bool:
         """Read all counts now, and return whether there is no backlog."""
-        results = await asyncio.gather(*map(self._record, self._readers))
+        results = await asyncio.gather(*map(self._record_counts, self._count_readers))
         return all(counts is not None and not counts["backlog"] for counts in results)
 
     async def _poll(self, source: str) -> None:
         while True:
-            await self._record(source)
+            await self._record_counts(source)
             await asyncio.sleep(POLL_S)
 
-    async def _record(self, source: str) -> Counts | None:
+    async def _record_counts(self, source: str) -> Counts | None:
         with suppress(RaftmqError):  # it does not exist yet, or has no leader
-            if (counts := await self._readers[source]()) is not None:
+            if (counts := await self._count_readers[source]()) is not None:
                 # A group has no members between a session's end and the next join, so keep the highest value.
                 takeover_ms = max(counts["takeover_ms"], self._takeover_ms.get(source, 0))
                 counts["takeover_ms"] = self._takeover_ms[source] = min(takeover_ms, self._takeover_max_ms)
-                self._latest[source] = counts
+                self._latest_counts[source] = counts
                 self._recorder.write("progress", source=source, **counts)
                 return counts
         return None
 
-    async def _read_queue(self, queue: QueuePlan) -> Counts:
+    async def _read_queue_counts(self, queue: QueuePlan) -> Counts:
         group, partitions = await self._client.queues.describe_group(*queue.address, timeout_ms=TIMEOUT_MS)
 
         def total(*names: str) -> int:
@@ -87,7 +87,7 @@ class ProgressWatcher:
             "takeover_ms": group.settings.lease_ms if group.settings.ordered_by_key else 0,
         }
 
-    async def _read_group(self, group: str) -> Counts | None:
+    async def _read_group_counts(self, group: str) -> Counts | None:
         described = await self._client.groups.describe(group, timeout_ms=TIMEOUT_MS)
         partitions = described.partitions
         if not partitions or any(partition.lag is None for partition in partitions):

@@ -56,7 +56,7 @@ class SecuredTopology(Topology):
         return super(SecuredTopology, self).client_environment | variables  # noqa: UP008  slots break the short form
 
 
-def secure(topology: Topology, method: LoginMethod) -> SecuredTopology:
+def secure_topology(topology: Topology, method: LoginMethod) -> SecuredTopology:
     """Add a token issuer and the application's certificate to a topology that has TLS and ACLs."""
     config = topology.config
     assert config.tls is not None
@@ -76,7 +76,7 @@ def secure(topology: Topology, method: LoginMethod) -> SecuredTopology:
 
 
 @asynccontextmanager
-async def credentials(topology: SecuredTopology, admin: Client) -> AsyncIterator[None]:
+async def provision_credentials(topology: SecuredTopology, admin: Client) -> AsyncIterator[None]:
     """Let the application produce and consume, and keep its password or token file valid until the block ends."""
     await admin.admin.grant_role(USER, "producer", topics=["*"])
     await admin.admin.grant_role(USER, "consumer", topics=["*"], groups=["*"])

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos.application.triggers import MessageEvent, text_of
+from raftmq.testing.chaos.application.triggers import MessageEvent, message_preview
 
 SUSPECTS_MAX = 200
 RECENT_NS = 1_000_000_000
@@ -40,7 +40,7 @@ class Kill(NamedTuple):
     """The names of the instances, separated by commas."""
 
 
-class Life(NamedTuple):
+class MessageTimeline(NamedTuple):
     title: str
     steps: list[tuple[int, str]]
 
@@ -52,14 +52,14 @@ def command_of(instance: str) -> str:
 
 async def describe(
     client: Client, events: Sequence[MessageEvent], kills: Sequence[Kill], complaint: str, names: Mapping[int, str]
-) -> Life | None:
+) -> MessageTimeline | None:
     """Return the life of the likeliest victim, given the output of a failed check. None means there is no suspect.
 
     `names` has the application's instances by process id. The calls of other processes are ignored.
     """
     lives = []
-    for consumer, consumer_events, own_kills in _by_consumer(events, kills, names):
-        if not (suspect_positions := likely_affected(consumer_events, own_kills)):
+    for consumer, consumer_events, own_kills in _split_events_by_group(events, kills, names):
+        if not (suspect_positions := likely_affected_messages(consumer_events, own_kills)):
             continue
         known_texts = {
             Position(event.topic, event.partition, event.first): event.text for event in consumer_events if event.text
@@ -72,15 +72,17 @@ async def describe(
         which = "a message that the check names" if named else "a message that may be affected"
         content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
         where = f"({position.topic}/{position.partition}, offset {position.offset}{content}) in {consumer}"
-        life = Life(f"The life of {which} {where}:", steps(position, consumer_events, own_kills, names))
+        life = MessageTimeline(
+            f"The life of {which} {where}:", timeline_steps(position, consumer_events, own_kills, names)
+        )
         # Every group may have had the named message shortly before a kill, but usually only one has mishandled it.
-        if not complaint or named in likely_affected(consumer_events, ()):
+        if not complaint or named in likely_affected_messages(consumer_events, ()):
             return life
         lives.append((named is None, life))
     return min(lives, key=itemgetter(0))[1] if lives else None
 
 
-def _by_consumer(
+def _split_events_by_group(
     events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
 ) -> list[tuple[str, list[MessageEvent], list[Kill]]]:
     """Split the events by group, and add the kills of each group's processes. Groups that faults hit come first.
@@ -114,11 +116,11 @@ async def _read(client: Client, positions: Sequence[Position]) -> dict[Position,
                     reader = client.topic_consumer(topic, partitions=[partition], start=offset, until=offset + 1)
                     async with reader:
                         async for record in reader:
-                            texts[position] = text_of(record.key, record.value)
+                            texts[position] = message_preview(record.key, record.value)
     return texts
 
 
-def likely_affected(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Position]:
+def likely_affected_messages(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Position]:
     """Return the messages that a failure may have affected, the likeliest first."""
 
     def positions(event: MessageEvent) -> list[Position]:
@@ -161,7 +163,7 @@ def message_named_in(output: str, texts: Mapping[Position, str]) -> Position | N
     return next((owners[word] for word in _WORD.findall(output) if word in owners), None)
 
 
-def steps(
+def timeline_steps(
     position: Position, events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
 ) -> list[tuple[int, str]]:
     """Return the deliveries and acknowledgements of a message and the kills among them, with their times."""

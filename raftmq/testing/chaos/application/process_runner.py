@@ -44,14 +44,14 @@ class ApplicationProcess:
     def __init__(self, name: str, arguments: Sequence[str], environment: Environment) -> None:
         self.name = name
         self._environment = environment
-        self._variables = {**environment.variables, "RAFTMQ_CHAOS_PROCESS": name}
-        self._arguments = [Template(argument).safe_substitute(self._variables) for argument in arguments]
-        self._output = LogTail(environment.logs / f"{name}.log")
+        self._environment_variables = {**environment.variables, "RAFTMQ_CHAOS_PROCESS": name}
+        self._arguments = [Template(argument).safe_substitute(self._environment_variables) for argument in arguments]
+        self._output_tail = LogTail(environment.logs / f"{name}.log")
         self._process: subprocess.Popen[bytes] | None = None
         self._is_exit_expected = False
         self._may_run = asyncio.Event()
         self._lines = 0
-        self._awaited: list[tuple[str, asyncio.Event]] = []
+        self._output_waiters: list[tuple[str, asyncio.Event]] = []
         self.last_lines: list[str] = []
         self.has_crashed = False
 
@@ -62,11 +62,11 @@ class ApplicationProcess:
 
     def start(self) -> None:
         """Start the process. Raises OSError if the command cannot be run."""
-        with self._output.path.open("ab") as log:
+        with self._output_tail.path.open("ab") as log:
             self._process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
                 self._arguments,
                 cwd=self._environment.directory,
-                env=self._variables,
+                env=self._environment_variables,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -114,22 +114,22 @@ class ApplicationProcess:
     async def wait_for_output(self, text: str) -> None:
         """Wait for the next line of output that contains `text`."""
         entry = text, asyncio.Event()
-        self._awaited.append(entry)
+        self._output_waiters.append(entry)
         try:
             await entry[1].wait()
         finally:
-            self._awaited.remove(entry)
+            self._output_waiters.remove(entry)
 
     async def kill(self) -> None:
         """Kill the process with SIGKILL. It stays down until `revive` is called."""
         if self._process is not None:
-            self._expect_exit(signal.SIGKILL)
+            self._signal_and_expect_exit(signal.SIGKILL)
             await self.wait()
 
     async def stop(self) -> None:
         """Stop the process with SIGTERM, or with SIGKILL if it is still running after STOP_SECONDS."""
         if self._process is not None:
-            self._expect_exit(signal.SIGTERM)
+            self._signal_and_expect_exit(signal.SIGTERM)
             self.resume()
             try:
                 with suppress(TimeoutError):
@@ -147,7 +147,7 @@ class ApplicationProcess:
     def resume(self) -> None:
         self._signal(signal.SIGCONT)
 
-    def _expect_exit(self, number: signal.Signals) -> None:
+    def _signal_and_expect_exit(self, number: signal.Signals) -> None:
         self._is_exit_expected = True
         self._may_run.clear()
         self._signal(number)
@@ -157,14 +157,14 @@ class ApplicationProcess:
             signal_session(pid, number)
 
     def _record_output(self, *, to_end: bool = False) -> None:
-        for line in self._output.new_lines(to_end=to_end):
+        for line in self._output_tail.new_lines(to_end=to_end):
             self._lines += 1
             text = line[:LINE_LENGTH_MAX]
             self.last_lines = [*self.last_lines[-4:], text]
             if self._lines <= LINES_MAX:
-                shown = text if self._lines < LINES_MAX else f"(further output is in {self._output.path.name})"
+                shown = text if self._lines < LINES_MAX else f"(further output is in {self._output_tail.path.name})"
                 self._environment.recorder.write("output", process=self.name, text=shown)
-            for awaited, event in self._awaited:
+            for awaited, event in self._output_waiters:
                 if awaited in line:
                     event.set()
 

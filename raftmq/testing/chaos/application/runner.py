@@ -18,7 +18,7 @@ from raftmq.testing.chaos.application import message_life, triggers
 from raftmq.testing.chaos.application.consumer_progress import POLL_S, ProgressWatcher
 from raftmq.testing.chaos.application.message_life import Kill, command_of
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
-from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
+from raftmq.testing.chaos.application.schema import ApplicationPlan, split_command
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.history.jsonl_recorder import Recorder
 
@@ -30,7 +30,7 @@ class ApplicationError(Exception):
     """The application could not be run, so the experiment cannot check it."""
 
 
-class _Instance(ApplicationProcess):
+class _PidTrackingProcess(ApplicationProcess):
     """An instance that remembers the ids of all its processes, by which the nodes name the callers."""
 
     pids: tuple[int, ...] = ()
@@ -51,12 +51,12 @@ class Application:
         self._client = client
         self._recorder = recorder
         self._kills: list[Kill] = []
-        self._setup_events = 0
+        self._setup_event_count = 0
         self.triggers = triggers.TriggerFiles(folder.resolve() / triggers.FOLDER)
         self.triggers.publish_ports({node: topology.dialed_ports(node) for node in topology.nodes})
         self.trigger_lock = asyncio.Lock()
         """Held by the fault that uses the trigger, until it is healed."""
-        self._progress = ProgressWatcher(plan, client, recorder)
+        self._progress_watcher = ProgressWatcher(plan, client, recorder)
         self._tasks: list[asyncio.Task[None]] = []
         directory = folder.resolve() / "application"
         (directory / "state").mkdir(parents=True)
@@ -73,7 +73,7 @@ class Application:
         self._environment = Environment(Path(plan.directory), variables, directory, recorder)
         self.instances = {
             process.name: [
-                _Instance(f"{process.name}.{number + 1}", arguments_of(process.command), self._environment)
+                _PidTrackingProcess(f"{process.name}.{number + 1}", split_command(process.command), self._environment)
                 for number in range(process.instances)
             ]
             for process in plan.processes
@@ -82,7 +82,7 @@ class Application:
 
     @property
     def consumers(self) -> list[ApplicationProcess]:
-        return self._with_role("consumer")
+        return self._instances_with_role("consumer")
 
     @property
     def names(self) -> dict[int, str]:
@@ -94,18 +94,18 @@ class Application:
             for pid in instance.pids
         }
 
-    def aims(self, trigger: triggers.Trigger, process: str | None) -> list[triggers.Aim]:
+    def reached_trigger_targets(self, trigger: triggers.Trigger, process: str | None) -> list[triggers.TriggerTarget]:
         """Return the aims within `trigger` that the command `process`, or else each consumer, has reached so far."""
         consumers = [plan.name for plan in self._plan.processes if plan.role == "consumer"]
         commands = {pid: command_of(name) for pid, name in self.names.items()}
-        trigger_aims = replace(trigger, pids=[*commands]).aims(self.triggers.events(), commands)
+        trigger_aims = replace(trigger, pids=[*commands]).matching_targets(self.triggers.events(), commands)
         return [aim for name in ([process] if process else consumers) for aim in trigger_aims if aim.process == name]
 
     def detached_consumers(self) -> list[ApplicationProcess]:
         """Return the consumers whose command has received nothing while a client outside all commands has. Their work
         then probably runs in a container or a daemon, which signals do not reach."""
         names = self.names
-        events = self.triggers.events()[self._setup_events :]
+        events = self.triggers.events()[self._setup_event_count :]
         calls = Counter(command_of(names[event.pid]) if event.pid in names else None for event in events)
         silent = [process for process in self.consumers if not calls[command_of(process.name)]]
         return silent if calls[None] >= OUTSIDE_CALLS_MIN else []
@@ -114,7 +114,7 @@ class Application:
     def wait_limit_s(self) -> float:
         """How long to wait for progress: the timeout, plus the time for which a killed consumer may still block it."""
         since_kill_s = (time.monotonic_ns() - self._kills[-1].time_ns) / 1e9 if self._kills else float("inf")
-        return self._plan.timeout + max(0.0, self._progress.takeover_s - since_kill_s)
+        return self._plan.timeout + max(0.0, self._progress_watcher.takeover_s - since_kill_s)
 
     def note_kill(self, processes: Sequence[ApplicationProcess]) -> None:
         """Record that a fault is killing these processes, if any of them is a consumer."""
@@ -128,17 +128,17 @@ class Application:
         Raises ApplicationError if one of these steps fails, and OSError if a command cannot be run.
         """
         if self._plan.setup is not None:
-            status, output = await self._run_once("setup", self._plan.setup)
+            status, output = await self._run_to_completion("setup", self._plan.setup)
             if status:
                 raise ApplicationError(f"the application's setup exited with status {status}: {' | '.join(output)}")
-        self._setup_events = len(self.triggers.events())
+        self._setup_event_count = len(self.triggers.events())
         for plan in self._plan.processes:
             for instance in self.instances[plan.name]:
                 instance.start()
                 self._spawn(instance.supervise(restart=plan.restart))
-        self._spawn(self._progress.run())
+        self._spawn(self._progress_watcher.run())
         deadline = asyncio.get_running_loop().time() + self._plan.timeout
-        while idle := self._progress.idle:
+        while idle := self._progress_watcher.idle:
             for process in self._processes():
                 if process.has_crashed:
                     raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
@@ -154,19 +154,19 @@ class Application:
 
         Raises ApplicationError if the check does not finish in time.
         """
-        await self._stop("producer")
+        await self._stop_role("producer")
         deadline = asyncio.get_running_loop().time() + self.wait_limit_s
-        while not (is_drained := await self._progress.is_drained()):
+        while not (is_drained := await self._progress_watcher.is_drained()):
             if asyncio.get_running_loop().time() > deadline:
                 break
             await asyncio.sleep(POLL_S)
         self._recorder.write("drained", complete=is_drained)
-        await self._stop("consumer")
+        await self._stop_role("consumer")
         await self._end_tasks()
         status, events = 0, list(self.triggers.events())  # the check may read messages too
         self._record_consumers(events)
         if self._plan.check is not None:
-            status, output = await self._run_once("check", self._plan.check)
+            status, output = await self._run_to_completion("check", self._plan.check)
             self._recorder.write("process", process="check", event="checked", status=status, output=output)
         complaint = (self._environment.logs / "check.log").read_text(errors="replace") if status else ""
         if life := await message_life.describe(self._client, events, self._kills, complaint, self.names):
@@ -208,17 +208,17 @@ class Application:
             if isinstance(result, Exception):
                 raise result
 
-    def _with_role(self, role: str) -> list[ApplicationProcess]:
+    def _instances_with_role(self, role: str) -> list[ApplicationProcess]:
         return [
             instance for plan in self._plan.processes if plan.role == role for instance in self.instances[plan.name]
         ]
 
-    async def _stop(self, role: str) -> None:
-        await asyncio.gather(*(process.stop() for process in self._with_role(role)))
+    async def _stop_role(self, role: str) -> None:
+        await asyncio.gather(*(process.stop() for process in self._instances_with_role(role)))
 
-    async def _run_once(self, name: str, command: str | list[str]) -> tuple[int, list[str]]:
+    async def _run_to_completion(self, name: str, command: str | list[str]) -> tuple[int, list[str]]:
         """Run a command to its end, and return its exit status and last lines of output."""
-        process = ApplicationProcess(name, arguments_of(command), self._environment)
+        process = ApplicationProcess(name, split_command(command), self._environment)
         process.start()
         try:
             async with asyncio.timeout(self._plan.timeout):

@@ -13,7 +13,7 @@ from raftmq.protocols.sqs import attributes
 from raftmq.testing.chaos.fault_schema import Model, Seconds
 
 
-def arguments_of(command: str | list[str]) -> list[str]:
+def split_command(command: str | list[str]) -> list[str]:
     """Split a command into its arguments, as a shell would. Raises ValueError if it is empty or malformed."""
     arguments = shlex.split(command) if isinstance(command, str) else command
     if not arguments:
@@ -22,7 +22,7 @@ def arguments_of(command: str | list[str]) -> list[str]:
 
 
 def _validate_command(command: str | list[str]) -> str | list[str]:
-    arguments = arguments_of(command)
+    arguments = split_command(command)
     if isinstance(command, str) and {"|", "&&", "||", ";", ">", ">>", "<", "&"} & set(arguments):
         raise ValueError("commands do not run in a shell; write sh -c '...' to use one")
     return command
@@ -60,7 +60,7 @@ class QueuePlan(Model):
     """The name of an SQS queue."""
 
     @model_validator(mode="after")
-    def _names_one_queue(self) -> Self:
+    def _check_names_one_queue(self) -> Self:
         given = {key for key in ("topic", "group", "amqp", "sqs") if getattr(self, key)}
         if given not in ({"topic", "group"}, {"amqp"}, {"sqs"}):
             raise ValueError("set either 'topic' and 'group', or 'amqp', or 'sqs'")
@@ -70,7 +70,7 @@ class QueuePlan(Model):
     def address(self) -> tuple[str, str]:
         """The topic that stores the queue's messages, and the name of the work queue (queue group) on that topic."""
         if self.amqp:
-            return declarations.own_name(self.amqp), declarations.GROUP
+            return declarations.to_broker_name(self.amqp), declarations.GROUP
         if self.sqs:
             return self.sqs, attributes.GROUP
         assert self.topic is not None
@@ -110,7 +110,7 @@ class ApplicationPlan(Model):
     """The time limit for each of ``setup``, the first progress, the final backlog, and ``check``."""
 
     @model_validator(mode="after")
-    def _check_relations(self) -> Self:
+    def _check_consistency(self) -> Self:
         for name, count in Counter(process.name for process in self.processes).items():
             if count > 1:
                 raise ValueError(f"process names must be unique, but {count} processes are named '{name}'")

@@ -34,9 +34,9 @@ class ClientSocket:
 
         A closed socket keeps its last owner until another socket takes its port.
         """
-        if not self._is_still_held() and (inode := _inode(self.source_port, self.dialed_port)):
+        if not self._is_still_held() and (inode := _find_socket_inode(self.source_port, self.dialed_port)):
             self._link = f"socket:[{inode}]"
-            self._descriptor, self._session = next(_holders(self._link), (None, 0))
+            self._descriptor, self._session = next(_socket_holders(self._link), (None, 0))
         return self._session
 
     def _is_still_held(self) -> bool:
@@ -45,7 +45,7 @@ class ClientSocket:
         return False
 
 
-def _inode(source_port: int, dialed_port: int) -> int:
+def _find_socket_inode(source_port: int, dialed_port: int) -> int:
     """Return the inode of an open socket, or 0 if there is none."""
     source = f":{source_port:04X}"
     dialed = f":{dialed_port:04X}"
@@ -58,7 +58,7 @@ def _inode(source_port: int, dialed_port: int) -> int:
     return 0
 
 
-def _holders(link: str) -> Iterator[tuple[Path, int]]:
+def _socket_holders(link: str) -> Iterator[tuple[Path, int]]:
     """Yield each descriptor of a socket with its session. The newest processes are the likeliest owners."""
     for pid in sorted(_pids(), reverse=True):
         with suppress(OSError):  # the process has ended, or belongs to another user
@@ -77,10 +77,10 @@ def signal_session(session: int, number: signal.Signals) -> None:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, number)
         signalled |= groups
-        groups = set(_groups_of(session)) - signalled if len(signalled) < GROUPS_MAX else set()
+        groups = set(_process_groups_of(session)) - signalled if len(signalled) < GROUPS_MAX else set()
 
 
-def _groups_of(session: int) -> Iterator[int]:
+def _process_groups_of(session: int) -> Iterator[int]:
     for pid in _pids():
         with suppress(ProcessLookupError):
             if os.getsid(pid) == session:

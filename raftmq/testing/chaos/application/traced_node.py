@@ -29,7 +29,7 @@ from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscribe
 from raftmq.protocols.amqp.queues.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.kafka.fetch.fetches import _Fetch as KafkaFetch
-from raftmq.testing.chaos.application.client_calls import Span, acknowledged_by, amqp_spans, delivered_by
+from raftmq.testing.chaos.application.client_calls import MessageSpan, acknowledged_by, amqp_spans, delivered_by
 from raftmq.testing.chaos.application.sessions import ClientSocket, signal_session
 from raftmq.testing.chaos.application.triggers import (
     DIRECTORY_VARIABLE,
@@ -52,65 +52,70 @@ class Tracer:
         self._node = node
         self._ignored_topic = ignored_topic
         self._sockets: WeakKeyDictionary[ClientActivity, ClientSocket] = WeakKeyDictionary()
-        self._first_delivered: dict[tuple[int, str, int], int] = {}
+        self._lowest_delivered_offsets: dict[tuple[int, str, int], int] = {}
         """The lowest offset that a process has received from any node, by process, topic and partition."""
-        self._committed: dict[tuple[int, str, int, str], int] = {}
+        self._highest_committed_offsets: dict[tuple[int, str, int, str], int] = {}
         """The highest offset that a process has committed, by process, topic, partition and group."""
 
     def observe(
-        self, client: ClientActivity, kind: EventKind, spans: Sequence[Span], *, may_fire: bool = True
+        self, client: ClientActivity, kind: EventKind, spans: Sequence[MessageSpan], *, may_fire: bool = True
     ) -> Trigger | None:
         """Log a client's call, and return the trigger that it fired. The caller finishes that of an acknowledgement."""
         spans = [span for span in spans if span.topic != self._ignored_topic]
         if not spans:
             return None
         now_ns = time.monotonic_ns()
-        pid = self._socket(client).session()
+        pid = self._socket_of_client(client).session()
         events = [MessageEvent(now_ns, kind, *span, pid, client.label) for span in spans]
-        trigger = self._claim(events) if may_fire else None
+        trigger = self._claim_matching_trigger(events) if may_fire else None
         if trigger is not None:
             if kind == "delivered":
-                asyncio.get_running_loop().call_later(trigger.delay_s, self._stop_and_finish, trigger)
+                asyncio.get_running_loop().call_later(trigger.delay_s, self._pause_and_finish_trigger, trigger)
             else:
-                _stop(trigger)
+                _pause_trigger_processes(trigger)
             events = [event._replace(fired=trigger.moment) for event in events]
         self._log.write("".join(json.dumps(event) + "\n" for event in events))
         return trigger
 
-    def _socket(self, client: ClientActivity) -> ClientSocket:
+    def _socket_of_client(self, client: ClientActivity) -> ClientSocket:
         if client not in self._sockets:
             source_port = int(client.address.rpartition(":")[2])
             self._sockets[client] = ClientSocket(source_port, self.files.dialed_port(self._node, client.protocol))
         return self._sockets[client]
 
-    def _claim(self, events: Sequence[MessageEvent]) -> Trigger | None:
+    def _claim_matching_trigger(self, events: Sequence[MessageEvent]) -> Trigger | None:
         armed = self.files.armed_trigger()
         matching = [event for event in events if armed is not None and armed.matches(event)]
         if matching and matching[0].kind == "committed":
             matching = self._advancing_commits(matching)
-        return self.files.claim() if matching else None
+        return self.files.claim_trigger() if matching else None
 
     def _advancing_commits(self, commits: Sequence[MessageEvent]) -> list[MessageEvent]:
         """Return the commits that acknowledge a record. Clients also commit where they start, and repeat commits."""
         for event in self.files.new_events():
             place = event.pid, event.topic, event.partition
             if event.kind == "delivered":
-                self._first_delivered[place] = min(event.first, self._first_delivered.get(place, event.first))
+                self._lowest_delivered_offsets[place] = min(
+                    event.first, self._lowest_delivered_offsets.get(place, event.first)
+                )
             elif event.kind == "committed":
-                self._committed[*place, event.group] = max(event.end, self._committed.get((*place, event.group), 0))
+                self._highest_committed_offsets[*place, event.group] = max(
+                    event.end, self._highest_committed_offsets.get((*place, event.group), 0)
+                )
         return [
             commit
             for commit in commits
-            if commit.end > self._first_delivered.get((commit.pid, commit.topic, commit.partition), commit.end)
-            and commit.end > self._committed.get((commit.pid, commit.topic, commit.partition, commit.group), 0)
+            if commit.end > self._lowest_delivered_offsets.get((commit.pid, commit.topic, commit.partition), commit.end)
+            and commit.end
+            > self._highest_committed_offsets.get((commit.pid, commit.topic, commit.partition, commit.group), 0)
         ]
 
-    def _stop_and_finish(self, trigger: Trigger) -> None:
-        _stop(trigger)
+    def _pause_and_finish_trigger(self, trigger: Trigger) -> None:
+        _pause_trigger_processes(trigger)
         self.files.finish()
 
 
-def _stop(trigger: Trigger) -> None:
+def _pause_trigger_processes(trigger: Trigger) -> None:
     """Stop the processes. A kill would close their connections, which could cancel the acknowledgement in flight."""
     for pid in trigger.pids:
         signal_session(pid, signal.SIGSTOP)
@@ -130,7 +135,7 @@ def trace_deliveries(tracer: Tracer) -> None:
         response = await kafka_fetch(request, *arguments)
         if (client := request._session.activity) is not None:
             reads = request._records.items()
-            spans = [Span(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in reads]
+            spans = [MessageSpan(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in reads]
             tracer.observe(client, "delivered", [span for span in spans if span.first < span.end])
         return response
 
@@ -183,7 +188,7 @@ def trace_acknowledging_calls(tracer: Tracer) -> None:
 def trace_amqp_channels(tracer: Tracer) -> None:
     """Observe AMQP clients at their channels. Beyond those, all consumers of a queue on a node act as one worker."""
     deliver = ChannelSubscriber.deliver
-    settle = ChannelSubscriber._settle
+    settle = ChannelSubscriber._settle_in_queues
 
     def around_deliver(
         channel: ChannelSubscriber, queue: Queue, consumer: Any, messages: Sequence[Message], **options: Any
@@ -207,7 +212,7 @@ def trace_amqp_channels(tracer: Tracer) -> None:
         settle(channel, settlement, settled)
 
     ChannelSubscriber.deliver = around_deliver  # type: ignore[method-assign, assignment]
-    ChannelSubscriber._settle = around_settle  # type: ignore[method-assign, assignment]
+    ChannelSubscriber._settle_in_queues = around_settle  # type: ignore[method-assign, assignment]
 
 
 def main() -> None:

@@ -27,7 +27,7 @@ TEXT_BYTES_MAX = 2_000
 EventKind = Literal["delivered", "acknowledged", "committed"]
 
 
-def text_of(key: bytes | None, value: bytes | None) -> str:
+def message_preview(key: bytes | None, value: bytes | None) -> str:
     """Return the beginning of a message's key and value as text."""
     return b" ".join(filter(None, (key, value)))[:TEXT_BYTES_MAX].decode(errors="replace")
 
@@ -54,7 +54,7 @@ class MessageEvent(NamedTuple):
     """The moment of the trigger that this event fired. With "acknowledging", the event did not take effect."""
 
 
-class Aim(NamedTuple):
+class TriggerTarget(NamedTuple):
     """One command's use of one queue or consumer group. Its plain fetches count as one, whose `group` is empty."""
 
     process: str
@@ -83,10 +83,10 @@ class Trigger:
             and self.group in (None, event.group)
         )
 
-    def aims(self, events: Iterable[MessageEvent], commands: Mapping[int, str]) -> list[Aim]:
+    def matching_targets(self, events: Iterable[MessageEvent], commands: Mapping[int, str]) -> list[TriggerTarget]:
         """Return the distinct aims of the matching events. `commands` has the command of each process id."""
         aims = {
-            Aim(
+            TriggerTarget(
                 commands[event.pid],
                 event.topic if event.group and event.kind != "committed" else self.topic,
                 event.group,
@@ -102,8 +102,8 @@ class TriggerFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._armed, self._claimed, self._done = (directory / name for name in ("armed", "claimed", "done"))
-        self._ports = directory / "ports"
-        self._tails: dict[Path, LogTail] = {}
+        self._ports_file = directory / "ports"
+        self._event_log_tails: dict[Path, LogTail] = {}
         self._events: list[MessageEvent] = []
 
     def prepare_nodes(self, ignored_topic: str) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ class TriggerFiles:
     def publish_ports(self, ports: Mapping[int, Mapping[str, int]]) -> None:
         """Tell the nodes which port the application dials, by node and protocol."""
         self._directory.mkdir(exist_ok=True)
-        self._ports.write_text(json.dumps(ports))
+        self._ports_file.write_text(json.dumps(ports))
 
     def arm(self, trigger: Trigger) -> None:
         self._done.unlink(missing_ok=True)
@@ -153,11 +153,11 @@ class TriggerFiles:
     def new_events(self) -> Iterator[MessageEvent]:
         """Yield the events that any node has logged since the last call."""
         for path in self._directory.glob("*.jsonl"):
-            lines = self._tails.setdefault(path, LogTail(path)).new_lines()
+            lines = self._event_log_tails.setdefault(path, LogTail(path)).new_lines()
             yield from (MessageEvent(*json.loads(line)) for line in lines)
 
     def dialed_port(self, node: str, protocol: str) -> int:
-        port: int = json.loads(self._ports.read_bytes())[node][protocol]
+        port: int = json.loads(self._ports_file.read_bytes())[node][protocol]
         return port
 
     def armed_trigger(self) -> Trigger | None:
@@ -166,7 +166,7 @@ class TriggerFiles:
         except FileNotFoundError:
             return None
 
-    def claim(self) -> Trigger | None:
+    def claim_trigger(self) -> Trigger | None:
         """Take the armed trigger, unless another node has. It may have been replaced since `armed_trigger`."""
         try:
             self._armed.rename(self._claimed)

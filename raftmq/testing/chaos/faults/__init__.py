@@ -31,37 +31,37 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "pause": processes.PauseFault,
     "rolling-restart": processes.RollingRestartFault,
     "upgrade": upgrade.UpgradeFault,
-    "starve": processes.StarveFault,
+    "starve": processes.CpuStarvationFault,
     "cut": network.CutFault,
     "packets": packets.PacketsFault,
-    "disturb": network.DisturbFault,
+    "disturb": network.DegradeLinkFault,
     "messages": peer_messages.MessagesFault,
     "sync-error": ld_preload.SyncErrorFault,
     "slow-sync": ld_preload.SlowSyncFault,
     "read-error": ld_preload.ReadErrorFault,
     "slow-read": ld_preload.SlowReadFault,
-    "die": crash_points.DieFault,
+    "die": crash_points.CrashAtDiskIoFault,
     "disk-full": disk.DiskFullFault,
     "power-cut": disk.PowerCutFault,
     "clock-jump": ld_preload.ClockJumpFault,
     "clock-rate": ld_preload.ClockRateFault,
-    "damage": disk.DamageFault,
+    "damage": disk.FileDamageFault,
     "bit-rot": disk.BitRotFault,
     "flip-bit": disk.FlipBitFault,
-    "twin": cluster.TwinFault,
+    "twin": cluster.DuplicateNodeIdFault,
     "leader-storm": cluster.LeaderStormFault,
     "slow-consumers": clients.SlowConsumersFault,
     "burst": burst.BurstFault,
-    "outlive": cluster.OutliveFault,
+    "outlive": cluster.ForceSnapshotFault,
     "move-replicas": cluster.MoveReplicasFault,
     "drain-node": cluster.DrainNodeFault,
-    "workers": clients.StrikeWorkersFault,
+    "workers": clients.DisruptWorkersFault,
     "application": application.StrikeApplicationFault,
 }
 _WITHOUT_PROXIES: dict[str, type[Fault[Any]]] = {
     "cut": peer_messages.SilenceFault,
-    "disturb": peer_messages.LateFault,
-    "outlive": cluster.LayeredOutliveFault,
+    "disturb": peer_messages.MessageDelayFault,
+    "outlive": cluster.InNodeForceSnapshotFault,
 }
 _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {
     "disk-full": ld_preload.NoSpaceFault,
@@ -72,7 +72,7 @@ _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {
 def fault_class(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
     """Return the class that implements a fault, or a fallback class if root access or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
-        return crash_points.DieAtWriteFault
+        return crash_points.CrashAtRaftWriteFault
     if isinstance(plan, StrikeApplication) and plan.when is not None:
         return application.KillAtMomentFault
     instead: dict[str, type[Fault[Any]]] = {}

@@ -38,7 +38,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             return "the application"
         return ", ".join(process.name for process in self._struck) or self.plan.process or "the application"
 
-    async def wait_until_due(self) -> None:
+    async def wait_for_target(self) -> None:
         if self.plan.after_output is None:
             await poll_until(
                 lambda: self.plan.manner == "cut" or len(self._running_processes) >= self.plan.count, RESTART_SECONDS
@@ -61,7 +61,9 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             raise NotAsPlanned(f"no process printed '{self.plan.after_output}' within {OUTPUT_SECONDS:g} s")
         if self.plan.manner == "cut":
             topology = self.arena.topology
-            await self._cut(topology.with_protocols(link("clients", node) for node in topology.nodes))
+            await self._cut_client_links(
+                topology.with_all_protocol_proxies(link("clients", node) for node in topology.nodes)
+            )
             return
         running = self._running_processes
         if self._triggered is not None:
@@ -74,7 +76,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         running.sort(key=lambda process: process is not self._triggered)
         await self._hit_processes(running[: self.plan.count])
 
-    def _check_reachable(self, processes: list[ApplicationProcess]) -> None:
+    def _check_reachable_by_signals(self, processes: list[ApplicationProcess]) -> None:
         if process := next(filter(processes.__contains__, self._application.detached_consumers()), None):
             raise NotAsPlanned(
                 f"{process.name} has received no messages, but a process outside the application has; signals do not "
@@ -82,10 +84,10 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             )
 
     async def _hit_processes(self, processes: list[ApplicationProcess]) -> None:
-        self._check_reachable(processes)
+        self._check_reachable_by_signals(processes)
         if self.plan.manner == "kill":
             self._application.note_kill(processes)
-        await self._strike(processes)
+        await self._kill_or_pause(processes)
 
     @property
     def _application(self) -> Application:
@@ -118,7 +120,9 @@ class KillAtMomentFault(StrikeApplicationFault):
         """
         assert plan.when is not None
         assert arena.application is not None
-        aims = arena.application.aims(Trigger(plan.when, plan.topic, [], group=plan.group), plan.process)
+        aims = arena.application.reached_trigger_targets(
+            Trigger(plan.when, plan.topic, [], group=plan.group), plan.process
+        )
         return [plan.model_copy(update=aim._asdict()) for aim in aims] or [plan]
 
     @property
@@ -126,7 +130,7 @@ class KillAtMomentFault(StrikeApplicationFault):
         moments = {"received": "after a delivery", "acknowledging": "before an ack", "acknowledged": "after an ack"}
         return f"{super().title} {moments[str(self.plan.when)]}"
 
-    async def wait_until_due(self) -> None:
+    async def wait_for_target(self) -> None:
         assert self.plan.when is not None
         application = self._application
         await application.trigger_lock.acquire()  # `heal` releases it
@@ -139,14 +143,16 @@ class KillAtMomentFault(StrikeApplicationFault):
         def has_passed() -> bool:
             return any(map(replace(trigger, pids=self._pids()).matches, application.triggers.events()[seen:]))
 
-        if await poll_until(has_passed, application.wait_limit_s) and (claimed := await self._fire(trigger, deadline)):
+        if await poll_until(has_passed, application.wait_limit_s) and (
+            claimed := await self._arm_until_claimed(trigger, deadline)
+        ):
             events = application.triggers.events()[seen:]
             self._call = next((event for event in events if event.fired and claimed.matches(event)), None)
 
     def _pids(self) -> list[int]:
         return [pid for process in self._candidates if (pid := process.pid) is not None]
 
-    async def _fire(self, trigger: Trigger, deadline: float) -> Trigger | None:
+    async def _arm_until_claimed(self, trigger: Trigger, deadline: float) -> Trigger | None:
         """Keep the trigger armed with the current process ids, and return it once a node has claimed it."""
         files = self._application.triggers
         loop = asyncio.get_running_loop()
@@ -165,7 +171,7 @@ class KillAtMomentFault(StrikeApplicationFault):
 
     async def inject(self) -> None:
         if (call := self._call) is None:
-            self._check_reachable(self._running_processes)
+            self._check_reachable_by_signals(self._running_processes)
             what = "received" if self.plan.when == "received" else "acknowledged"
             source = "/".join(filter(None, (self.plan.topic, self.plan.group)))
             raise NotAsPlanned(f"{self.subject} {what} no messages{source and f' of {source}'} in time")

@@ -21,7 +21,7 @@ STOPS_SECONDS = 5.0
 
 
 @dataclass(slots=True)
-class Proof:
+class ProofOfEffect:
     """Whether a fault actually took effect (``fired``), and the measurement that shows it."""
 
     fired: bool = False
@@ -52,7 +52,7 @@ class Fault(ABC, Generic[PlanT]):
     def __init__(self, plan: PlanT, arena: RunContext) -> None:
         self.plan = plan
         self.arena = arena
-        self.proof = Proof()
+        self.proof = ProofOfEffect()
 
     @classmethod
     def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
@@ -74,7 +74,7 @@ class Fault(ABC, Generic[PlanT]):
         """The affected nodes as text or, before they are chosen, the target that the experiment names."""
         return format_nodes(self.targets) or str(getattr(self.plan, "target", ""))
 
-    async def wait_until_due(self) -> None:
+    async def wait_for_target(self) -> None:
         """Wait, for a limited time, until the fault's target is available. If it never is, `inject` fails."""
         if isinstance(self.plan, Targeted):
             await self.arena.wait_for_role(self.plan)
@@ -106,7 +106,7 @@ class Fault(ABC, Generic[PlanT]):
     def confirm_role_at_stop(self) -> None:
         """Update the evidence of the target nodes' role from their last log lines, after they were killed or paused."""
         if (role := self.proof.role) is not None:
-            role.seen = self.arena.roles.at_stop(role.seen, self.targets)
+            role.seen = self.arena.roles.leadership_at_stop(role.seen, self.targets)
 
     async def kill_targets(self) -> None:
         """Kill the affected nodes, and record the Raft role that they had when they were killed."""
@@ -114,7 +114,7 @@ class Fault(ABC, Generic[PlanT]):
         await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
         self.confirm_role_at_stop()
 
-    def choose_running(self) -> dict[NodeId, int]:
+    def choose_running_targets(self) -> dict[NodeId, int]:
         """Choose the running nodes among the target, and return their process ids.
 
         Raises NotAsPlanned if there are none.
@@ -126,13 +126,13 @@ class Fault(ABC, Generic[PlanT]):
         self.targets = tuple(running)
         return running
 
-    async def start_ended(self) -> None:
+    async def restart_exited_targets(self) -> None:
         """Restart the affected nodes that are down, except those that are not expected to recover."""
         for node in self.targets:
             if self.arena.processes.pid(node) is None and node not in self.arena.given_up:
                 await self.arena.processes.start(node)
 
-    async def has_ended(self, node: NodeId) -> bool:
+    async def wait_for_node_exit(self, node: NodeId) -> bool:
         """Wait for a node's process to exit on its own. Returns False if it still runs after STOPS_SECONDS."""
         return await poll_until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
 

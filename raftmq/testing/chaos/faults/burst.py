@@ -15,7 +15,7 @@ from raftmq.testing.chaos.workload_processes import LoadProcess
 from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import Protocol
 from raftmq.testing.load.connections.base import Address, Queue, User
-from raftmq.testing.load.processes import Signals
+from raftmq.testing.load.processes import ControlChannel
 from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
 from raftmq.testing.load.traffic import Traffic, round_robin_batches
 
@@ -30,13 +30,13 @@ _TENANT = User("burst", "127.0.0.2")
 
 
 @frozen
-class Flood:
+class BurstSender:
     """Sends in a closed loop until the stop signal, and returns what its clients have seen."""
 
     queues: list[Queue]
     in_flight: int
 
-    async def run(self, signals: Signals) -> dict[str, int]:
+    async def run(self, signals: ControlChannel) -> dict[str, int]:
         os.setsid()  # as the workloads' processes do
         traffic = Traffic(Protocol.GRPC, _TENANT)
         await signals.wait_for_start()
@@ -56,13 +56,13 @@ class BurstFault(Fault[Burst]):
     means = "another tenant's clients"
     _process: LoadProcess[dict[str, int]] | None = None
 
-    async def wait_until_due(self) -> None:
+    async def wait_for_target(self) -> None:
         """Start the process first, so that the burst lasts as long as planned."""
         with suppress(RaftmqError):
             await self._prepare()
 
     async def _prepare(self) -> None:
-        self._stored_before = await self._count_stored()
+        self._stored_before = await self._count_stored_records()
         partitions = (await self.arena.admin.admin.describe_topic(BURST_TOPIC)).partitions[: self.plan.partitions]
         ports = {entry.id: entry.client_port for entry in self.arena.topology.config.nodes}
         # A node forwards the requests for a partition that it does not lead.
@@ -70,7 +70,7 @@ class BurstFault(Fault[Burst]):
             Queue(BURST_TOPIC, partition.partition, Address(HOST, ports[partition.leader or partition.replicas[0]]))
             for partition in partitions
         ]
-        self._process = await asyncio.to_thread(LoadProcess, Flood(queues, self.plan.in_flight))
+        self._process = await asyncio.to_thread(LoadProcess, BurstSender(queues, self.plan.in_flight))
         await self._process.ready()
 
     async def inject(self) -> None:
@@ -86,7 +86,7 @@ class BurstFault(Fault[Burst]):
             seen = await self._process.outcome()
         finally:
             await self._process.close()
-        stored = await self._count_stored() - self._stored_before
+        stored = await self._count_stored_records() - self._stored_before
         self.proof.evidence = seen | {"stored": stored}
         if not seen["acknowledged"]:
             raise NotAsPlanned("the nodes acknowledged no record of the burst")
@@ -94,6 +94,6 @@ class BurstFault(Fault[Burst]):
         if stored < seen["acknowledged"]:
             self.proof.violation = f"{seen['acknowledged']:,} records were acknowledged, but {stored:,} were stored"
 
-    async def _count_stored(self) -> int:
+    async def _count_stored_records(self) -> int:
         bounds = await self.arena.admin.list_offsets(BURST_TOPIC, timeout_ms=READ_TIMEOUT_MS)
         return sum(partition.high_watermark for partition in bounds)

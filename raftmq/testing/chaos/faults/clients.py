@@ -16,7 +16,12 @@ from raftmq.testing.chaos.fault_schema import SlowConsumers, StrikeApplication, 
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities
 from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, ProxyFault
-from raftmq.testing.chaos.faults.network import probe_until_answered, proxies_of, silence_s, with_new_owner
+from raftmq.testing.chaos.faults.network import (
+    probe_until_answered,
+    require_proxies,
+    required_silence_s,
+    with_new_owner,
+)
 from raftmq.testing.chaos.faults.processes import are_gone, wait_until_stopped
 from raftmq.testing.chaos.proxies import Toxic
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
@@ -123,7 +128,7 @@ class ClientProcessFault(Fault[StrikeT]):
     def title(self) -> str:
         return f"{'cut off' if self.plan.manner == 'cut' else self.plan.manner} {self.subject}"
 
-    async def _strike(self, processes: Sequence[ClientProcess]) -> None:
+    async def _kill_or_pause(self, processes: Sequence[ClientProcess]) -> None:
         """Kill or pause the client processes, as the fault specifies. For a network cut, only record which ones it
         hits.
         """
@@ -138,15 +143,15 @@ class ClientProcessFault(Fault[StrikeT]):
             states = self.proof.evidence["states"] = await wait_until_stopped(pids)
             self.proof.fired = set(states.values()) == {"T"}
 
-    async def _cut(self, names: Sequence[str]) -> None:
-        proxies = proxies_of(self.arena)
+    async def _cut_client_links(self, names: Sequence[str]) -> None:
+        proxies = require_proxies(self.arena)
         self.means = ProxyFault.means
         port, before = await probe_until_answered(self.arena, names, pings=1)
         self._toxics = with_new_owner(
-            network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN))
+            network.black_hole_toxics((name, way) for name in names for way in (network.UP, network.DOWN))
         )
         await proxies.add(self._toxics)
-        during = await proxy_probe.probe_port(port, silence_s(before), tls=self.arena.topology.tls)
+        during = await proxy_probe.probe_port(port, required_silence_s(before), tls=self.arena.topology.tls)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and during.connected and during.answered_ms is None
 
@@ -160,12 +165,12 @@ class ClientProcessFault(Fault[StrikeT]):
                 worker.resume()
 
 
-class StrikeWorkersFault(ClientProcessFault[StrikeWorkers]):
+class DisruptWorkersFault(ClientProcessFault[StrikeWorkers]):
     async def inject(self) -> None:
         workers = self.arena.worker_processes
         running = [worker for worker in workers.workers.values() if worker.pid is not None]
         if len(running) < self.plan.count:
             raise NotAsPlanned(f"too few workers are running for this fault: only {len(running)}")
-        await self._strike(self.arena.rng.sample(running, self.plan.count))
+        await self._kill_or_pause(self.arena.rng.sample(running, self.plan.count))
         if self.plan.manner == "cut":
-            await self._cut([link for worker in self._struck for link in workers.links(worker.name)])
+            await self._cut_client_links([link for worker in self._struck for link in workers.links(worker.name)])

@@ -30,7 +30,7 @@ TWIN_HOST = "127.0.0.2"
 STARTS_SECONDS = 15
 
 
-class TwinFault(Fault[Twin]):
+class DuplicateNodeIdFault(Fault[Twin]):
     """Starts a second process with the id of a running node, which must never serve.
 
     The twin has the same cluster.yml except for its bind addresses, so it contacts the real cluster. The proof is that
@@ -91,9 +91,9 @@ class LeaderStormFault(Fault[LeaderStorm]):
     _refused = 0
 
     async def inject(self) -> None:
-        self._task = asyncio.create_task(self._storm(), name="leader-storm")
+        self._task = asyncio.create_task(self._keep_transferring_leadership(), name="leader-storm")
 
-    async def _storm(self) -> None:
+    async def _keep_transferring_leadership(self) -> None:
         partitions = len((await self.arena.admin.admin.describe_topic(TOPIC)).partitions)
         while True:
             for partition in range(partitions):
@@ -135,18 +135,18 @@ class MoveReplicasFault(Fault[MoveReplicas]):
     async def inject(self) -> None:
         self._ended: Counter[str] = Counter()
         self._stopping = asyncio.Event()
-        self._task = asyncio.create_task(self._move_on(), name="move-replicas")
+        self._task = asyncio.create_task(self._keep_moving_replicas(), name="move-replicas")
 
-    async def _move_on(self) -> None:
+    async def _keep_moving_replicas(self) -> None:
         turn = 0
         factor = self.arena.topology.config.replication_factor
         while not self._stopping.is_set():
             turn += 1
-            await self._run_operation(self._begin(turn))
+            await self._run_operation(self._start_replica_move(turn))
             if self.plan.resize:
-                await self._resize(factor)
+                await self._change_replication_factor(factor)
 
-    async def _resize(self, factor: int) -> None:
+    async def _change_replication_factor(self, factor: int) -> None:
         resize = partial(self.arena.admin.cluster.change_replication_factor, TOPIC)
         self._resized += await self._run_operation(resize(factor + 1))
         if self._ended.keys() & {ClusterTooOld.reason, Unimplemented.reason}:
@@ -165,7 +165,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         self._ended[ended.state] += 1
         return ended.state == "done"
 
-    async def _begin(self, turn: int) -> OperationDescription:
+    async def _start_replica_move(self, turn: int) -> OperationDescription:
         partitions = (await self.arena.admin.admin.describe_topic(TOPIC)).partitions
         moved = partitions[turn % len(partitions)]
         free = [node for node in self.arena.nodes if node not in moved.replicas]
@@ -238,7 +238,7 @@ BEGUN, DONE = "fetching snapshot", "snapshot fetched"
 """The log messages of a node that fetches a snapshot."""
 
 
-class OutliveFault(Fault[Outlive]):
+class ForceSnapshotFault(Fault[Outlive]):
     """Disconnects or kills a node until the other nodes have deleted the log entries that it needs to catch up."""
 
     words = "keep {where} offline until it needs a snapshot ({plan.manner})"
@@ -247,21 +247,21 @@ class OutliveFault(Fault[Outlive]):
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
         had = {r.partition: r.log_end_offset for r in await self.arena.admin.cluster.list_replicas(node, (TOPIC,))}
-        self._outage = _outage(self.plan, node, self.arena)
+        self._outage = _build_outage_fault(self.plan, node, self.arena)
         self._outage.proof.role = self.proof.role
         self.means = self._outage.means
         await self._outage.inject()
         deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS
-        while not _is_outlived(had, await self._starts()):
+        while not _is_behind_log_start(had, await self._log_start_offsets()):
             if asyncio.get_running_loop().time() > deadline:
                 raise NotAsPlanned(
                     f"the other nodes did not delete the old log entries that node {node} needs within "
                     f"{REMOVED_SECONDS:.0f} s"
                 )
             await asyncio.sleep(0.25)
-        self.proof.evidence |= {"had_up_to": had, "others_begin_at": await self._starts()}
+        self.proof.evidence |= {"had_up_to": had, "others_begin_at": await self._log_start_offsets()}
 
-    async def _starts(self) -> dict[int, int]:
+    async def _log_start_offsets(self) -> dict[int, int]:
         try:
             return {bounds.partition: bounds.log_start_offset for bounds in await self.arena.admin.list_offsets(TOPIC)}
         except RaftmqError:
@@ -299,17 +299,17 @@ class OutliveFault(Fault[Outlive]):
         return self._count_in_log(words) - before
 
 
-class LayeredOutliveFault(OutliveFault, InNodeFault[Outlive]):
+class InNodeForceSnapshotFault(ForceSnapshotFault, InNodeFault[Outlive]):
     """Cuts off a node until it needs a snapshot, by dropping peer messages inside the nodes, without proxies."""
 
 
-def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
+def _is_behind_log_start(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
     """Return whether, in every partition of a lagging node, the cluster's log start offset (`starts`) is beyond the end
     of that node's log (`had`)."""
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 
-def _outage(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
+def _build_outage_fault(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
     if plan.manner == "kill":
         return KillFault(Kill(fault="kill", target=node, at=0), arena)
     cut = Cut(fault="cut", shape="isolate", target=node, at=0)

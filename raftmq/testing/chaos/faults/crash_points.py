@@ -11,13 +11,13 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.fault_schema import Die
 from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, PreloadFault, poll_until
-from raftmq.testing.chaos.node_faults import Count, Order, Write
+from raftmq.testing.chaos.node_faults import FaultCounterCell, Order, Write
 
 WRITES_SECONDS = 30.0
 """The time to wait for the write, which may first need an election, a snapshot or a move."""
 
 
-class _Death(Fault[Die]):
+class _CrashPointFault(Fault[Die]):
     @property
     def title(self) -> str:
         where = {
@@ -28,7 +28,7 @@ class _Death(Fault[Die]):
         }[self.plan.where]
         return f"kill {self.where} {where}"
 
-    def _choose(self) -> NodeId:
+    def _choose_node_to_crash(self) -> NodeId:
         (node,) = self.choose()
         if self.arena.processes.pid(node) is None:
             raise NotAsPlanned(f"node {node} is not running")
@@ -40,7 +40,7 @@ class _Death(Fault[Die]):
     async def heal(self) -> None:
         for node in self.targets:
             self._disarm(node)
-        await self.start_ended()
+        await self.restart_exited_targets()
 
     @abstractmethod
     def _is_armed(self, node: NodeId) -> bool:
@@ -51,33 +51,33 @@ class _Death(Fault[Die]):
         """Cancel the pending crash of the node."""
 
 
-class DieFault(_Death, PreloadFault[Die]):
+class CrashAtDiskIoFault(_CrashPointFault, PreloadFault[Die]):
     """Kills a node during a disk write, or just before or after a sync, regardless of what is being written."""
 
     @property
-    def _cell(self) -> int:
+    def _crash_point_cell(self) -> int:
         return {"before-sync": shim.DIE_BEFORE_SYNC, "after-sync": shim.DIE_AFTER_SYNC, "in-write": shim.DIE_IN_WRITE}[
             self.plan.where
         ]
 
     async def inject(self) -> None:
-        node = self._choose()
+        node = self._choose_node_to_crash()
         cells = self.arena.shims[node]
         before = cells[shim.DIED]
-        cells[self._cell] = self.plan.count
-        is_gone = await self.has_ended(node)
+        cells[self._crash_point_cell] = self.plan.count
+        is_gone = await self.wait_for_node_exit(node)
         self.confirm_role_at_stop()
         self.proof.evidence |= {"reached": cells[shim.DIED] - before, "process_gone": is_gone}
         self.proof.fired = is_gone and cells[shim.DIED] > before
 
     def _is_armed(self, node: NodeId) -> bool:
-        return self.arena.shims[node][self._cell] != 0
+        return self.arena.shims[node][self._crash_point_cell] != 0
 
     def _disarm(self, node: NodeId) -> None:
-        self.arena.shims[node][self._cell] = 0
+        self.arena.shims[node][self._crash_point_cell] = 0
 
 
-class DieAtWriteFault(_Death, InNodeFault[Die]):
+class CrashAtRaftWriteFault(_CrashPointFault, InNodeFault[Die]):
     """Kills a node at a given kind of disk write. The crash stays pending if the node restarts before that write.
 
     The role of the target is the one that it has when the fault is armed, because some writes happen only after the
@@ -91,22 +91,22 @@ class DieAtWriteFault(_Death, InNodeFault[Die]):
         return f"{super().title} ({self.plan.write})"
 
     @property
-    def _cell(self) -> Order:
-        return Order[f"DIE_{_constant(self.plan.where)}"]
+    def _crash_point_cell(self) -> Order:
+        return Order[f"DIE_{_to_constant_name(self.plan.where)}"]
 
     async def inject(self) -> None:
         assert self.plan.write is not None
-        node = self._choose()
+        node = self._choose_node_to_crash()
         cells = self.arena.frames[node]
-        before = cells[Count.DIED]
-        cells[self._cell] = self.plan.count
-        cells[Order.WRITE] = Write[_constant(self.plan.write)]
-        if not await poll_until(lambda: cells[Count.DIED] != before, WRITES_SECONDS):
+        before = cells[FaultCounterCell.DIED]
+        cells[self._crash_point_cell] = self.plan.count
+        cells[Order.WRITE] = Write[_to_constant_name(self.plan.write)]
+        if not await poll_until(lambda: cells[FaultCounterCell.DIED] != before, WRITES_SECONDS):
             raise NotAsPlanned(f"node {node} made no '{self.plan.write}' write within {WRITES_SECONDS:.0f} s")
-        is_gone = await self.has_ended(node)
+        is_gone = await self.wait_for_node_exit(node)
         self.proof.evidence |= {
-            "reached": cells[Count.DIED] - before,
-            "group": cells[Count.DIED_GROUP],
+            "reached": cells[FaultCounterCell.DIED] - before,
+            "group": cells[FaultCounterCell.DIED_GROUP],
             "process_gone": is_gone,
             "status": self.arena.processes.exit_status(node),
         }
@@ -117,8 +117,8 @@ class DieAtWriteFault(_Death, InNodeFault[Die]):
 
     def _disarm(self, node: NodeId) -> None:
         cells = self.arena.frames[node]
-        cells[Order.WRITE] = cells[self._cell] = 0
+        cells[Order.WRITE] = cells[self._crash_point_cell] = 0
 
 
-def _constant(name: str) -> str:
+def _to_constant_name(name: str) -> str:
     return name.upper().replace("-", "_")

@@ -17,12 +17,12 @@ from random import Random
 
 from raftmq.common.ids import NodeId
 from raftmq.core.records.log_entry import CorruptEntry
-from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.file_format import decode_index, index_bytes, iterate_block_entries
 from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import BitRot, Damage, DiskFull, FlipBit, PowerCut
 from raftmq.testing.chaos.faults.base import Fault, MountFault, NotAsPlanned, PreloadFault, poll_until
 from raftmq.testing.chaos.shim.power_loss import SyncTable
-from raftmq.testing.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import NodeProcesses
 
 COMES_UP_SECONDS = 20.0
 REPAIRED = "repaired"
@@ -53,25 +53,25 @@ class DiskFullFault(MountFault[DiskFull]):
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
         if self.plan.leave_bytes:
-            self.proof.fired = await asyncio.to_thread(_fill_up_to, self._ballast, self.plan.leave_bytes)
+            self.proof.fired = await asyncio.to_thread(_fill_disk_leaving, self._ballast_file, self.plan.leave_bytes)
         else:
-            self.proof.fired = await asyncio.to_thread(_fill, self._ballast)
+            self.proof.fired = await asyncio.to_thread(_fill_disk, self._ballast_file)
         self.proof.evidence |= {
-            "ballast_bytes": self._ballast.stat().st_size,
-            "free_bytes": _free_bytes(self._ballast),
-            "node_stopped": await self.has_ended(node),
+            "ballast_bytes": self._ballast_file.stat().st_size,
+            "free_bytes": _free_bytes(self._ballast_file),
+            "node_stopped": await self.wait_for_node_exit(node),
         }
 
     async def heal(self) -> None:
-        self._ballast.unlink(missing_ok=True)
-        await self.start_ended()
+        self._ballast_file.unlink(missing_ok=True)
+        await self.restart_exited_targets()
 
     @property
-    def _ballast(self) -> Path:
+    def _ballast_file(self) -> Path:
         return self.arena.data_directory(self.plan.target) / disk_mounts.BALLAST
 
 
-def _fill(path: Path) -> bool:
+def _fill_disk(path: Path) -> bool:
     """Write until the disk is full. Returns whether it is."""
     with path.open("ab", buffering=0) as file:
         for size in (1 << 20, 4096, 1):
@@ -89,7 +89,7 @@ def _free_bytes(beside: Path) -> int:
     return stats.f_bavail * stats.f_frsize
 
 
-def _fill_up_to(path: Path, left: int) -> bool:
+def _fill_disk_leaving(path: Path, left: int) -> bool:
     """Write until no more than `left` bytes are free, and return whether that succeeded."""
     with path.open("ab", buffering=0) as file:
         while (free := _free_bytes(path)) > left:
@@ -121,7 +121,7 @@ class PowerCutFault(MountFault[PowerCut]):
             lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.arena.data_directory(node))
         self.proof.evidence["files_after"] = lost
         self.proof.fired = bool(lost) and all(markers == [SYNCED] for markers in lost.values())
-        await self.start_ended()
+        await self.restart_exited_targets()
 
 
 def _write_markers(directories: Sequence[Path]) -> None:
@@ -146,7 +146,7 @@ def _surviving_markers(directory: Path) -> list[str]:
     return markers
 
 
-class DamageFault(Fault[Damage]):
+class FileDamageFault(Fault[Damage]):
     """Damages a file of a stopped node.
 
     The node may refuse to start, and the others must continue without it. The proof is that the file has changed.
@@ -170,9 +170,9 @@ class DamageFault(Fault[Damage]):
             self.proof.evidence["files_gone"] = files
             self.proof.fired = files > 0 and not directory.exists()
             return
-        path = _choose(directory, self.plan.file)
+        path = _largest_file_of_kind(directory, self.plan.file)
         before = path.read_bytes()
-        self.proof.evidence |= {"file": path.name, **_damage(path, self.plan.what)}
+        self.proof.evidence |= {"file": path.name, **_damage_file(path, self.plan.what)}
         self.proof.fired = not path.exists() or path.read_bytes() != before
 
     async def heal(self) -> None:
@@ -219,7 +219,7 @@ def _damage_record(path: Path, turn: int, turns: int) -> bool:
         size = index_bytes(int.from_bytes(content[-8:-4]))
         crc = int.from_bytes(content[-4:])
         for block in decode_index(content[-size:], crc):
-            for entry in split_rows(block, content[block.position : block.position + block.rows_bytes], 0):
+            for entry in iterate_block_entries(block, content[block.position : block.position + block.rows_bytes], 0):
                 if entry.payload_bytes and entry.log_index % turns == turn:
                     os.pwrite(file.fileno(), bytes([content[entry.payload_at] ^ 0x10]), entry.payload_at)
                     return True
@@ -239,7 +239,9 @@ class FlipBitFault(Fault[FlipBit]):
         self.targets = self.choose()
         flipped = {}
         for node in self.targets:
-            flipped[str(node)] = await asyncio.to_thread(_flip_any, self.arena.data_directory(node), self.arena.rng)
+            flipped[str(node)] = await asyncio.to_thread(
+                _flip_bit_in_random_file, self.arena.data_directory(node), self.arena.rng
+            )
         self.proof.evidence["flipped"] = flipped
         self.proof.fired = all(flipped.values())
 
@@ -247,7 +249,9 @@ class FlipBitFault(Fault[FlipBit]):
         """The nodes repair the damage themselves."""
 
 
-async def restart_after(processes: Processes, cause: str, is_allowed: Callable[[], bool] = lambda: True) -> None:
+async def keep_restarting_nodes(
+    processes: NodeProcesses, cause: str, is_allowed: Callable[[], bool] = lambda: True
+) -> None:
     """Keep restarting the nodes that ask for it with their exit code, as the systemd unit does, if their last log line
     has `cause`. A node may meet a flipped bit, or the error that a full disk has left in RocksDB, at any later time."""
     while True:
@@ -258,7 +262,7 @@ async def restart_after(processes: Processes, cause: str, is_allowed: Callable[[
         await asyncio.sleep(RESTART_S)
 
 
-def _flip_any(directory: Path, rng: Random) -> str:
+def _flip_bit_in_random_file(directory: Path, rng: Random) -> str:
     """Flip a bit and say which, or return an empty string if there is no file. Each kind of file is equally likely."""
     kinds: dict[str, list[Path]] = {}
     for path in sorted(directory.rglob("*")):
@@ -273,7 +277,7 @@ def _flip_any(directory: Path, rng: Random) -> str:
     return ""
 
 
-def _choose(directory: Path, kind: str) -> Path:
+def _largest_file_of_kind(directory: Path, kind: str) -> Path:
     """Return the largest file of a kind. Raises NotAsPlanned if there is none."""
     paths = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
     if not paths:
@@ -281,7 +285,7 @@ def _choose(directory: Path, kind: str) -> Path:
     return max(sorted(paths), key=lambda path: path.stat().st_size)
 
 
-def _damage(path: Path, what: str) -> dict[str, int]:
+def _damage_file(path: Path, what: str) -> dict[str, int]:
     size = path.stat().st_size
     if what == "delete":
         path.unlink()
@@ -290,7 +294,7 @@ def _damage(path: Path, what: str) -> dict[str, int]:
         os.truncate(path, size // 2)
         return {"bytes_gone": size - size // 2}
     with path.open("r+b") as file:
-        at = _written_bytes(file.read()) // 2
+        at = _length_without_padding(file.read()) // 2
         file.seek(at)
         (byte,) = file.read(1)
         file.seek(at)
@@ -300,7 +304,7 @@ def _damage(path: Path, what: str) -> dict[str, int]:
     return {"bit_flipped_at": at, "of_bytes": size}
 
 
-def _written_bytes(content: bytes) -> int:
+def _length_without_padding(content: bytes) -> int:
     """Return the length of a file's content without its trailing preallocated zeros, and at least 1."""
     return max(1, len(content.rstrip(b"\0")))
 
@@ -337,28 +341,28 @@ class UnsyncedLossFault(PreloadFault[PowerCut]):
     words = "power cut of {where}"
 
     async def inject(self) -> None:
-        for node in self.choose_running():
+        for node in self.choose_running_targets():
             self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
-        await poll_until(lambda: any(map(self._is_behind, self.targets)), WRITES_SECONDS, every_s=0.01)
+        await poll_until(lambda: any(map(self._has_unsynced_log, self.targets)), WRITES_SECONDS, every_s=0.01)
         await self.kill_targets()
 
-    def _is_behind(self, node: NodeId) -> bool:
-        unsynced = self._table(node).unsynced_bytes(self.arena.data_directory(node))
+    def _has_unsynced_log(self, node: NodeId) -> bool:
+        unsynced = self._sync_table(node).unsynced_bytes(self.arena.data_directory(node))
         return any(path.suffix == ".log" for path in unsynced)
 
     async def heal(self) -> None:
         taken = {}
         for node in self.targets:
             self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = 0
-            lost = await asyncio.to_thread(self._table(node).roll_back_unsynced, self.arena.data_directory(node))
+            lost = await asyncio.to_thread(self._sync_table(node).roll_back_unsynced, self.arena.data_directory(node))
             logs = sum(count for path, count in lost.items() if path.suffix == ".log")
             taken[str(node)] = [logs, sum(lost.values()) - logs]
         not_kept = sum(self.arena.shims[node][shim.NOT_KEPT] for node in self.targets)
         self.proof.evidence |= {"bytes_taken_back_of_logs_and_others": taken, "writes_that_cannot_be": not_kept}
         self.proof.fired = any(logs > 0 for logs, _ in taken.values()) and not_kept == 0
-        await self.start_ended()
+        await self.restart_exited_targets()
 
-    def _table(self, node: NodeId) -> SyncTable:
+    def _sync_table(self, node: NodeId) -> SyncTable:
         table = self.arena.shims[node].synced
         assert table is not None, "the engine enables sync tracking for faults that need it"
         return table

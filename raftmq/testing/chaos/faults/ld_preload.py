@@ -34,7 +34,7 @@ class SyncErrorFault(PreloadFault[SyncError]):
         self.targets = (node,)
         before = cells[shim.FAILED]
         cells[shim.FAIL_SYNCS] = self.plan.count
-        stopped = await self.has_ended(node)
+        stopped = await self.wait_for_node_exit(node)
         failed = cells[shim.FAILED] - before
         self.proof.evidence |= {"syncs_failed": failed, "node_stopped": stopped}
         self.proof.fired = failed > 0
@@ -44,13 +44,13 @@ class SyncErrorFault(PreloadFault[SyncError]):
     async def heal(self) -> None:
         for node in self.targets:
             self.arena.shims[node][shim.FAIL_SYNCS] = 0
-        await self.start_ended()
+        await self.restart_exited_targets()
 
 
 AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
 
 
-class _Adjustment(PreloadFault[AdjustmentT]):
+class _PreloadParameterFault(PreloadFault[AdjustmentT]):
     """A fault that sets a parameter of the LD_PRELOAD library, such as a sync delay. It took effect if the library
     applied the parameter in every target node."""
 
@@ -78,7 +78,7 @@ class _Adjustment(PreloadFault[AdjustmentT]):
         self.proof.fired = bool(used) and min(used.values()) > 0
 
 
-class SlowSyncFault(_Adjustment[SlowSync]):
+class SlowSyncFault(_PreloadParameterFault[SlowSync]):
     words = "fsync takes {plan.delay_ms} ms on {where}"
     is_punctual = True
     cell = shim.SLOW_SYNC_US
@@ -90,7 +90,7 @@ class SlowSyncFault(_Adjustment[SlowSync]):
         return self.plan.delay_ms * 1000
 
 
-class ClockJumpFault(_Adjustment[ClockJump]):
+class ClockJumpFault(_PreloadParameterFault[ClockJump]):
     words = "clock {plan.offset_s:+} s on {where}"
     cell = shim.CLOCK_NS
     counter = shim.CHANGED
@@ -101,7 +101,7 @@ class ClockJumpFault(_Adjustment[ClockJump]):
         return self.plan.offset_s * 1_000_000_000
 
 
-class ClockRateFault(_Adjustment[ClockRate]):
+class ClockRateFault(_PreloadParameterFault[ClockRate]):
     words = "clock speed {plan.rate:g}x on {where}"
     cell = shim.CLOCK_RATE_PPM
     counter = shim.RATED
@@ -128,14 +128,14 @@ class NoSpaceFault(PreloadFault[DiskFull]):
         cells = self.arena.shims[node]
         before = cells[shim.REFUSED]
         cells[shim.NO_SPACE] = 1
-        stopped = await self.has_ended(node)
+        stopped = await self.wait_for_node_exit(node)
         self.proof.evidence |= {"writes_refused": cells[shim.REFUSED] - before, "node_stopped": stopped}
         self.proof.fired = cells[shim.REFUSED] > before
 
     async def heal(self) -> None:
         for node in self.targets:
             self.arena.shims[node][shim.NO_SPACE] = 0
-        await self.start_ended()
+        await self.restart_exited_targets()
 
 
 # -- reads -------------------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ ALL_READS = 2**62
 
 
 class _ReadFault(PreloadFault[PlanT]):
-    async def _restart_process(self, node: NodeId) -> None:
+    async def _restart_cold_as_leader(self, node: NodeId) -> None:
         """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
         processes = self.arena.processes
         await self.kill_targets()
@@ -163,7 +163,7 @@ class _ReadFault(PreloadFault[PlanT]):
         for node in self.targets:
             cells = self.arena.shims[node]
             cells[shim.FAIL_READS] = cells[shim.SLOW_READ_US] = 0
-        await self.start_ended()
+        await self.restart_exited_targets()
 
 
 class ReadErrorFault(_ReadFault[ReadError]):
@@ -189,18 +189,18 @@ class ReadErrorFault(_ReadFault[ReadError]):
                 STARTS_SECONDS,
             )
         else:
-            await self._restart_process(node)
+            await self._restart_cold_as_leader(node)
             cells[shim.FAIL_READS] = self.plan.count
-            self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
-        self._note_proof(node)
+            self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.arena)
+        self._record_failed_reads(node)
 
     async def heal(self) -> None:
         if self.plan.when == "run":
             for node in self.targets:
-                self._note_proof(node)
+                self._record_failed_reads(node)
         await super().heal()
 
-    def _note_proof(self, node: NodeId) -> None:
+    def _record_failed_reads(self, node: NodeId) -> None:
         failed = self.arena.shims[node][shim.READS_FAILED] - self._failed_before
         self.proof.evidence |= {"reads_failed": failed, "node_runs": self.arena.processes.pid(node) is not None}
         self.proof.fired = failed > 0
@@ -212,10 +212,10 @@ class SlowReadFault(_ReadFault[SlowRead]):
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
         cells = self.arena.shims[node]
-        await self._restart_process(node)
+        await self._restart_cold_as_leader(node)
         before = cells[shim.READS_SLOWED]
         cells[shim.SLOW_READ_US] = self.plan.delay_ms * 1000
-        self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
+        self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.arena)
         self.proof.evidence["reads_slowed"] = cells[shim.READS_SLOWED] - before
         self.proof.fired = cells[shim.READS_SLOWED] > before
 
@@ -239,7 +239,7 @@ async def _transfer_leaderships_to(arena: RunContext, node: NodeId) -> int:
         await asyncio.sleep(0.5)
 
 
-async def _read_all(arena: RunContext) -> str:
+async def _read_workload_topic(arena: RunContext) -> str:
     """Read the whole workload topic once. Returns the number of records as text, or the error that ended the read."""
     try:
         bounds = await arena.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)

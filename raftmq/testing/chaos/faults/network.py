@@ -91,7 +91,7 @@ def _separated_pairs(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
     return list(product(nodes[:minority], nodes[minority:]))
 
 
-def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
+def blocked_proxy_directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
     """Return the proxies, each with a direction, that must carry no data while `target` is cut off."""
     if plan.shape == "clients":
         return [(link("clients", target), UP), (link("clients", target), DOWN)]
@@ -104,11 +104,13 @@ def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
 
 def cut_toxics(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
     """Return the Toxiproxy toxics that cut the links by discarding or buffering data, while connections stay open."""
-    ways = directions(plan, target, peers)
-    return black_hole(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
+    ways = blocked_proxy_directions(plan, target, peers)
+    return (
+        black_hole_toxics(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
+    )
 
 
-def black_hole(ways: Iterable[Direction]) -> list[Toxic]:
+def black_hole_toxics(ways: Iterable[Direction]) -> list[Toxic]:
     """Return toxics that discard data. A `timeout` toxic of 0 drops everything and never closes the connection."""
     return [Toxic(proxy, "timeout", stream, {"timeout": 0}) for proxy, stream in ways]
 
@@ -151,12 +153,16 @@ def with_new_owner(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
     return tuple(toxic._replace(owner=owner) for toxic in toxics)
 
 
-def _on_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
+def _extend_to_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
     """Return `toxics`, and copy those on gRPC client links to the same node's Kafka, AMQP and SQS proxies."""
-    return [toxic._replace(proxy=name) for toxic in toxics for name in arena.topology.with_protocols([toxic.proxy])]
+    return [
+        toxic._replace(proxy=name)
+        for toxic in toxics
+        for name in arena.topology.with_all_protocol_proxies([toxic.proxy])
+    ]
 
 
-def proxies_of(arena: RunContext) -> Proxies:
+def require_proxies(arena: RunContext) -> Proxies:
     if arena.proxies is None:
         raise NotAsPlanned("this fault needs Toxiproxy, but the run has no proxies")
     return arena.proxies
@@ -170,7 +176,7 @@ async def probe_until_answered(
     seen = proxy_probe.ProbeObservation()
     grpc_links = [name for name in dict.fromkeys(names) if name.partition("-")[0] not in PROTOCOLS]
     for name in grpc_links:
-        port = proxies_of(arena).listen[name]
+        port = require_proxies(arena).listen[name]
         seconds = max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
         seen = await proxy_probe.probe_port(port, seconds, pings=pings, tls=arena.topology.tls)
         if seen.answered_ms is not None:
@@ -178,12 +184,12 @@ async def probe_until_answered(
     return port, seen
 
 
-def silence_s(before: proxy_probe.ProbeObservation) -> float:
+def required_silence_s(before: proxy_probe.ProbeObservation) -> float:
     """Return how long a link must be silent to prove a fault, rather than the slowness that it showed `before`."""
     return max(LOOK_SECONDS, 2 * (before.done_ms or before.answered_ms or 0) / 1000)
 
 
-def choose(fault: Fault[Cut] | Fault[Packets]) -> tuple[NodeId, list[NodeId]]:
+def choose_target_and_peers(fault: Fault[Cut] | Fault[Packets]) -> tuple[NodeId, list[NodeId]]:
     """Choose the node to disconnect, and return it together with the other nodes in random order."""
     (target,) = fault.targets = fault.choose()
     peers = [node for node in fault.arena.nodes if node != target]
@@ -201,15 +207,15 @@ class CutFault(ProxyFault[Cut]):
         return title(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies = proxies_of(self.arena)
+        proxies = require_proxies(self.arena)
         tls = self.arena.topology.tls
         self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
-        target, peers = choose(self)
+        target, peers = choose_target_and_peers(self)
         self.disruption = derive_disruption(silenced_links(self.plan, target, peers))
         ways = [
             (proxy, stream)
-            for name, stream in directions(self.plan, target, peers)
-            for proxy in self.arena.topology.with_protocols([name])
+            for name, stream in blocked_proxy_directions(self.plan, target, peers)
+            for proxy in self.arena.topology.with_all_protocol_proxies([name])
         ]
         self.proof.evidence["links"] = [f"{proxy} {stream}" for proxy, stream in ways]
         port, before = await probe_until_answered(self.arena, [proxy for proxy, _ in ways], pings=1)
@@ -217,10 +223,10 @@ class CutFault(ProxyFault[Cut]):
             self._disabled = tuple(sorted({proxy for proxy, _ in ways}))
             await proxies.enable(self._disabled, False)
         else:
-            self._toxics = with_new_owner(_on_all_protocols(self.arena, cut_toxics(self.plan, target, peers)))
+            self._toxics = with_new_owner(_extend_to_all_protocols(self.arena, cut_toxics(self.plan, target, peers)))
             await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.probe_port(port, silence_s(before), tls=tls)
+        during = await proxy_probe.probe_port(port, required_silence_s(before), tls=tls)
         met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
         if self.plan.manner == "hold":
             self._held = asyncio.create_task(
@@ -240,7 +246,7 @@ class CutFault(ProxyFault[Cut]):
             self.proof.fired = self.proof.fired and later.answered_ms is not None
 
 
-class DisturbFault(ProxyFault[Disturb]):
+class DegradeLinkFault(ProxyFault[Disturb]):
     _toxics: tuple[Toxic, ...] = ()
 
     @property
@@ -248,14 +254,14 @@ class DisturbFault(ProxyFault[Disturb]):
         return disturbance(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies = proxies_of(self.arena)
+        proxies = require_proxies(self.arena)
         tls = self.arena.topology.tls
         (target,) = self.targets = self.choose()
         self._toxics = with_new_owner(
-            _on_all_protocols(self.arena, disturbance_toxics(self.plan, target, self.arena.nodes))
+            _extend_to_all_protocols(self.arena, disturbance_toxics(self.plan, target, self.arena.nodes))
         )
         if self.plan.toxic == "slow_close":
-            await self._slow_to_close(proxies)
+            await self._probe_slow_close(proxies)
             return
         pings = 1 if self.plan.toxic == "latency" else PINGS
         port, before = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
@@ -264,20 +270,20 @@ class DisturbFault(ProxyFault[Disturb]):
             before = again if again.pongs == pings else before
         await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.probe_port(port, silence_s(before), pings=pings, tls=tls)
+        during = await proxy_probe.probe_port(port, required_silence_s(before), pings=pings, tls=tls)
         present = await proxies.active_toxics(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
         self.proof.fired = bool(present) and before.answered_ms is not None and self._shows_effect(before, during)
 
-    async def _slow_to_close(self, proxies: Proxies) -> None:
+    async def _probe_slow_close(self, proxies: Proxies) -> None:
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
         tls = self.arena.topology.tls
         port, seen = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
-        before = await proxy_probe.closing_ms(port, silence_s(seen), tls=tls)
+        before = await proxy_probe.measure_close_delay_ms(port, required_silence_s(seen), tls=tls)
         await proxies.add(self._toxics)
         self.confirm_role()
         delay_ms = self.plan.attributes.get("delay", 0)
-        during = await proxy_probe.closing_ms(port, silence_s(seen) + delay_ms / 1000, tls=tls)
+        during = await proxy_probe.measure_close_delay_ms(port, required_silence_s(seen) + delay_ms / 1000, tls=tls)
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 

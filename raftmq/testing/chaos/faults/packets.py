@@ -44,7 +44,7 @@ def select_directions(plan: Packets, target: int, peers: Sequence[int]) -> list[
         case "cycle":
             dials = list(pairwise([target, *peers, target]))
         case shape:
-            return network.directions(Cut(fault="cut", shape=shape, at=0), target, peers)
+            return network.blocked_proxy_directions(Cut(fault="cut", shape=shape, at=0), target, peers)
     return [(link(*dial), stream) for dial in dials for stream in (UP, DOWN)]
 
 
@@ -63,7 +63,7 @@ class PacketsFault(Fault[Packets]):
         return f"{manner} ({self.plan.shape}, {self.where})"
 
     async def inject(self) -> None:
-        directions = select_directions(self.plan, *network.choose(self))
+        directions = select_directions(self.plan, *network.choose_target_and_peers(self))
         flows = self._find_flows(directions)
         self._table = await asyncio.to_thread(packet_filter.install, self.plan, flows)
         self.confirm_role()

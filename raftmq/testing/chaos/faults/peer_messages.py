@@ -12,27 +12,27 @@ from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import network
 from raftmq.testing.chaos.faults.base import InNodeFault, PlanT, format_nodes
-from raftmq.testing.chaos.node_faults import Count, Order
+from raftmq.testing.chaos.node_faults import FaultCounterCell, Order
 
 NOT_BY_MESSAGES = "this fault needs Toxiproxy: {why_no_proxies}"
 
 
-class _Counted(InNodeFault[PlanT]):
+class _CountedMessageFault(InNodeFault[PlanT]):
     _pairs: tuple[tuple[int, int], ...] = ()
     """The affected pairs of sender and receiver."""
 
-    def _count(self, count: Count) -> dict[NodeId, int]:
+    def _count(self, count: FaultCounterCell) -> dict[NodeId, int]:
         return {node: cells[count] for node, cells in self.arena.frames.items()}
 
-    def _more(self, count: Count, before: dict[NodeId, int]) -> dict[str, int]:
+    def _count_increases(self, count: FaultCounterCell, before: dict[NodeId, int]) -> dict[str, int]:
         return {str(node): now - before[node] for node, now in self._count(count).items()}
 
 
-class MessagesFault(_Counted[Messages]):
+class MessagesFault(_CountedMessageFault[Messages]):
     _KINDS = (
-        ("duplicate", Order.DUPLICATE, Count.DUPLICATED),
-        ("reorder", Order.REORDER, Count.REORDERED),
-        ("replay", Order.REPLAY, Count.REPLAYED),
+        ("duplicate", Order.DUPLICATE, FaultCounterCell.DUPLICATED),
+        ("reorder", Order.REORDER, FaultCounterCell.REORDERED),
+        ("replay", Order.REPLAY, FaultCounterCell.REPLAYED),
     )
 
     @property
@@ -52,12 +52,12 @@ class MessagesFault(_Counted[Messages]):
             for cells in self.arena.frames.values():
                 cells[order] = 0
             if getattr(self.plan, name):
-                more = self.proof.evidence[count.name.lower()] = self._more(count, self._before[count])
+                more = self.proof.evidence[count.name.lower()] = self._count_increases(count, self._before[count])
                 fired = fired and sum(more.values()) > 0
         self.proof.fired = fired
 
 
-class SilenceFault(_Counted[Cut]):
+class SilenceFault(_CountedMessageFault[Cut]):
     """Cuts links without proxies. The connections stay open, and incoming peer messages are dropped or buffered."""
 
     @classmethod
@@ -70,31 +70,31 @@ class SilenceFault(_Counted[Cut]):
         return network.title(self.plan, self.where)
 
     async def inject(self) -> None:
-        target, peers = network.choose(self)
-        self._counted = Count.HELD if self.plan.manner == "hold" else Count.DROPPED
+        target, peers = network.choose_target_and_peers(self)
+        self._counted = FaultCounterCell.HELD if self.plan.manner == "hold" else FaultCounterCell.DROPPED
         self._before = self._count(self._counted)
         self._pairs = tuple(network.silenced_links(self.plan, target, peers))
         # Keepalives pass this layer, so the nodes would neither relay around a partial cut nor notice a one-way cut.
         if self.plan.shape in ("isolate", "halves"):
             self.disruption = network.derive_disruption(self._pairs)
-        self._mark(True)
+        self._set_links_cut(True)
         self.proof.evidence["not_heard"] = [f"{speaker} by {listener}" for speaker, listener in self._pairs]
 
     async def heal(self) -> None:
-        self._mark(False)
-        more = self._more(self._counted, self._before)
+        self._set_links_cut(False)
+        more = self._count_increases(self._counted, self._before)
         counts = {str(node): more[str(node)] for node in sorted({listener for _, listener in self._pairs})}
         self.proof.evidence[self._counted.name.lower()] = counts
         self.proof.fired = bool(counts) and min(counts.values()) > 0
 
-    def _mark(self, marked: bool) -> None:
+    def _set_links_cut(self, marked: bool) -> None:
         order = Order.HOLD_FROM if self.plan.manner == "hold" else Order.DROP_FROM
         for speaker, listener in self._pairs:
             self.arena.frames[NodeId(listener)].mark(order, [speaker], marked)
             self.arena.frames[NodeId(speaker)].mark(Order.MUTE_TO, [listener], marked)
 
 
-class LateFault(_Counted[Disturb]):
+class MessageDelayFault(_CountedMessageFault[Disturb]):
     """Adds latency without proxies."""
 
     @classmethod
@@ -111,7 +111,7 @@ class LateFault(_Counted[Disturb]):
 
     async def inject(self) -> None:
         (target,) = self.choose()
-        self._before = self._count(Count.DELAYED)
+        self._before = self._count(FaultCounterCell.DELAYED)
         self._pairs = tuple(network.disturbed_links(self.plan, target, self.arena.nodes))
         for speaker, listener in self._pairs:
             cells = self.arena.frames[NodeId(listener)]
@@ -121,5 +121,5 @@ class LateFault(_Counted[Disturb]):
     async def heal(self) -> None:
         for speaker, listener in self._pairs:
             self.arena.frames[NodeId(listener)].mark(Order.DELAY_FROM, [speaker], False)
-        more = self.proof.evidence["delayed"] = self._more(Count.DELAYED, self._before)
+        more = self.proof.evidence["delayed"] = self._count_increases(FaultCounterCell.DELAYED, self._before)
         self.proof.fired = sum(more.values()) > 0

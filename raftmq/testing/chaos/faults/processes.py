@@ -23,7 +23,7 @@ from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starv
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, poll_until
 from raftmq.testing.chaos.wait_limits import Disruption
-from raftmq.testing.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import NodeProcesses
 
 
 class KillFault(Fault[Kill]):
@@ -33,14 +33,14 @@ class KillFault(Fault[Kill]):
     is_punctual = True
 
     async def inject(self) -> None:
-        before = self.choose_running()
+        before = self.choose_running_targets()
         self.disruption = Disruption(nodes=list(before), links=[])
         await self.kill_targets()
         self.proof.evidence["killed"] = {str(node): pid for node, pid in before.items()}
         self.proof.fired = are_gone(before.values())
 
     async def heal(self) -> None:
-        await self.start_ended()
+        await self.restart_exited_targets()
         self.proof.evidence["restarted"] = {str(node): self.arena.processes.pid(node) for node in self.targets}
 
 
@@ -51,7 +51,7 @@ class PauseFault(Fault[Pause]):
     is_punctual = True
 
     async def inject(self) -> None:
-        chosen = self.choose_running()
+        chosen = self.choose_running_targets()
         for node in chosen:
             self.arena.processes.pause(node)
         states = self.proof.evidence["states"] = await wait_until_stopped(
@@ -68,20 +68,20 @@ class PauseFault(Fault[Pause]):
 
 def are_gone(pids: Iterable[int | None]) -> bool:
     """Return whether all these processes existed and are now gone."""
-    return all(pid is not None and not _state(pid).isalpha() for pid in pids)
+    return all(pid is not None and not _process_state(pid).isalpha() for pid in pids)
 
 
 async def wait_until_stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
     """Return the states of processes that were sent SIGSTOP, by name, waiting up to a second for each to be "T"."""
 
     def states() -> dict[str, str]:
-        return {name: _state(pid) for name, pid in pids.items()}
+        return {name: _process_state(pid) for name, pid in pids.items()}
 
     await poll_until(lambda: set(states().values()) == {"T"}, 1.0)
     return states()
 
 
-def _state(pid: int | None) -> str:
+def _process_state(pid: int | None) -> str:
     """Return the state letter of a process from ``/proc``, or "-" if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -119,16 +119,16 @@ class RollingRestartFault(Fault[RollingRestart]):
         self.proof.violation = ", ".join(wrong)
 
     async def heal(self) -> None:
-        await self.start_ended()
+        await self.restart_exited_targets()
 
 
-async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, Any]:
+async def restart_gracefully(processes: NodeProcesses, node: NodeId) -> dict[str, Any]:
     """Stop a node with SIGTERM, start it, and wait until it is ready. Returns details of the old and the new process,
     which show that the restart happened."""
     before = processes.pid(node)
     by_itself = await processes.stop(node)
     status = processes.exit_status(node)
-    led, kept = handover_counts(processes.log_file(node).read_text(errors="replace"))
+    led, kept = leadership_handover_counts(processes.log_file(node).read_text(errors="replace"))
     await processes.start(node)
     # The checks report a cluster that does not settle in time.
     with suppress(Exception):
@@ -144,7 +144,7 @@ async def restart_gracefully(processes: Processes, node: NodeId) -> dict[str, An
     }
 
 
-def handover_counts(log: str) -> tuple[int, int]:
+def leadership_handover_counts(log: str) -> tuple[int, int]:
     """Return how many Raft groups a stopped node was leader of at SIGTERM, and how many it was still leader of at exit.
 
     Without a SIGTERM in the log, all groups that it led are counted.
@@ -171,16 +171,16 @@ LEAST_SHARE, LEAST_SECONDS = 0.4, 0.2
 """The minimum share and duration that count as starvation. A share of a very short time is meaningless."""
 
 
-class StarveFault(Fault[Starve]):
+class CpuStarvationFault(Fault[Starve]):
     words = "starve {where} ({plan.manner})"
 
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments)  # type: ignore[arg-type]
         self._pids: dict[NodeId, int] = {}
-        self._tasks: list[asyncio.Task[None]] = []
-        self._hogs: list[subprocess.Popen[bytes]] = []
+        self._throttle_tasks: list[asyncio.Task[None]] = []
+        self._cpu_hogs: list[subprocess.Popen[bytes]] = []
         self._stopped_s: dict[NodeId, float] = {}
-        self._before: dict[NodeId, tuple[int, int]] = {}
+        self._cpu_times_before: dict[NodeId, tuple[int, int]] = {}
         self._began = 0.0
 
     @classmethod
@@ -190,22 +190,22 @@ class StarveFault(Fault[Starve]):
         return ""
 
     async def inject(self) -> None:
-        self._pids = self.choose_running()
+        self._pids = self.choose_running_targets()
         self._began = time.monotonic()
         if self.plan.manner == "throttle":
-            self._tasks = [asyncio.create_task(self._throttle(node, pid)) for node, pid in self._pids.items()]
+            self._throttle_tasks = [asyncio.create_task(self._throttle(node, pid)) for node, pid in self._pids.items()]
             return
         cpu = max(os.sched_getaffinity(0))
         for node, pid in self._pids.items():
-            self._before[node] = _ran_and_waited_ns(pid)
-            _pin(pid, {cpu})
+            self._cpu_times_before[node] = _cpu_run_and_wait_ns(pid)
+            _pin_to_cpus(pid, {cpu})
         for _ in range(self.plan.hogs):
             # Use a separate session, because Linux divides CPU time among sessions first and then within them.
             hog = subprocess.Popen(  # noqa: ASYNC220, S603
                 [self.arena.python, "-c", "while True: pass"], start_new_session=True
             )
             os.sched_setaffinity(hog.pid, {cpu})
-            self._hogs.append(hog)
+            self._cpu_hogs.append(hog)
 
     async def _throttle(self, node: NodeId, pid: int) -> None:
         with suppress(ProcessLookupError):  # it has exited, which the final read reports
@@ -220,21 +220,21 @@ class StarveFault(Fault[Starve]):
                 await asyncio.sleep(self.plan.run_ms / 1000)
 
     async def heal(self) -> None:
-        for task in self._tasks:
+        for task in self._throttle_tasks:
             task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        if self._throttle_tasks:
+            await asyncio.wait(self._throttle_tasks)
         lasted = time.monotonic() - self._began
         stalled_s = dict(self._stopped_s)
         shares = {node: stopped / lasted for node, stopped in self._stopped_s.items()}
-        for node, (ran_before, waited_before) in self._before.items():
+        for node, (ran_before, waited_before) in self._cpu_times_before.items():
             pid = self._pids[node]
             with suppress(OSError):  # the process has exited
-                ran, waited = _ran_and_waited_ns(pid)
-                _pin(pid, os.sched_getaffinity(0))
+                ran, waited = _cpu_run_and_wait_ns(pid)
+                _pin_to_cpus(pid, os.sched_getaffinity(0))
                 shares[node] = (waited - waited_before) / max(1, ran - ran_before + waited - waited_before)
                 stalled_s[node] = (waited - waited_before) / 1e9
-        for hog in self._hogs:
+        for hog in self._cpu_hogs:
             hog.kill()
             await asyncio.to_thread(hog.wait)
         stalled_shares = {str(node): round(share, 2) for node, share in shares.items()}
@@ -243,13 +243,13 @@ class StarveFault(Fault[Starve]):
         self.proof.fired = enough and min(shares.values()) >= LEAST_SHARE
 
 
-def _ran_and_waited_ns(pid: int) -> tuple[int, int]:
+def _cpu_run_and_wait_ns(pid: int) -> tuple[int, int]:
     """Return the total run time and CPU wait time of a process's main thread. Raises OSError if it is gone."""
     ran, waited, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
     return int(ran), int(waited)
 
 
-def _pin(pid: int, cpus: set[int]) -> None:
+def _pin_to_cpus(pid: int, cpus: set[int]) -> None:
     """Pin all threads of a process to `cpus`. Raises OSError if that fails."""
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):  # a thread that ends meanwhile

@@ -42,23 +42,25 @@ class _Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: Path | None) -> None:
         self._reader = reader
         self.writer = writer
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
-        self._secured: ssl.SSLObject | None = None
+        self._incoming_tls_buffer = ssl.MemoryBIO()
+        self._outgoing_tls_buffer = ssl.MemoryBIO()
+        self._tls_session: ssl.SSLObject | None = None
         self.reads = self.bytes = 0
         """The reads and bytes on the wire, before decryption."""
         if tls is not None:
             context = ssl.create_default_context(cafile=tls)
             context.load_cert_chain(tls)
             context.set_alpn_protocols(["h2"])
-            self._secured = context.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
+            self._tls_session = context.wrap_bio(
+                self._incoming_tls_buffer, self._outgoing_tls_buffer, server_hostname=HOST
+            )
 
     async def write(self, data: bytes) -> None:
-        if self._secured is not None:
-            while not await self._advance_handshake(self._secured):
+        if self._tls_session is not None:
+            while not await self._advance_handshake(self._tls_session):
                 pass
-            self._secured.write(data)
-            data = self._outgoing.read()
+            self._tls_session.write(data)
+            data = self._outgoing_tls_buffer.read()
         self.writer.write(data)
 
     async def _advance_handshake(self, secured: ssl.SSLObject) -> bool:
@@ -66,7 +68,7 @@ class _Connection:
         try:
             secured.do_handshake()
         except ssl.SSLWantReadError:
-            self.writer.write(self._outgoing.read())
+            self.writer.write(self._outgoing_tls_buffer.read())
             if not await self._receive():
                 raise ConnectionResetError from None
             return False
@@ -75,9 +77,9 @@ class _Connection:
     async def read(self) -> bytes:
         """Return the next bytes, or no bytes if the peer has closed the connection."""
         while data := await self._receive():
-            if self._secured is None:
+            if self._tls_session is None:
                 return data
-            if plain := _read_decrypted(self._secured):
+            if plain := _read_decrypted(self._tls_session):
                 return plain
         return b""
 
@@ -85,8 +87,8 @@ class _Connection:
         data = await self._reader.read(65536)
         self.reads += bool(data)
         self.bytes += len(data)
-        if self._secured is not None:
-            self._incoming.write(data)
+        if self._tls_session is not None:
+            self._incoming_tls_buffer.write(data)
         return data
 
 
@@ -139,7 +141,7 @@ async def probe_port(port: int, seconds: float, *, pings: int = 1, tls: Path | N
     return seen
 
 
-async def closing_ms(port: int, seconds: float, *, tls: Path | None = None) -> int | None:
+async def measure_close_delay_ms(port: int, seconds: float, *, tls: Path | None = None) -> int | None:
     """Measure how long the peer takes to close a connection after we close it. Returns None after `seconds`.
 
     Raises OSError if the peer does not respond first.

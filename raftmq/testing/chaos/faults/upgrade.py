@@ -47,13 +47,13 @@ class UpgradeFault(Fault[Upgrade]):
             if rounds[-1]["new_pid"] is None:
                 self.proof.violation = f"node {node} exited after its restart with the {self.plan.to} release"
                 return  # an operator would not take down another node
-        after = await (self._raise_version() if self.plan.raise_version else self._cluster_version())
+        after = await (self._raise_cluster_version() if self.plan.raise_version else self._cluster_version())
         self.proof.evidence |= {"cluster_version": [before.version, after.version], "nodes_behind": list(after.behind)}
         self.proof.fired = all(round_["by_itself"] and round_["status"] == 0 for round_ in rounds)
         if self.plan.raise_version and after.version < CLUSTER_VERSION:
             self.proof.fired = False
 
-    async def _raise_version(self) -> ClusterVersion:
+    async def _raise_cluster_version(self) -> ClusterVersion:
         """Raise the cluster version, and return it as the controller reports it.
 
         A restarted node can be ready before the controller has learned its new release, so ClusterTooOld is retried.
@@ -73,4 +73,4 @@ class UpgradeFault(Fault[Upgrade]):
         return version
 
     async def heal(self) -> None:
-        await self.start_ended()
+        await self.restart_exited_targets()

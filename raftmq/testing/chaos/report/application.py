@@ -16,26 +16,26 @@ LINES_AROUND_FAULTS = 10
 TOOLTIP_LINES = 5
 
 
-def progress(history: History, step_us: int) -> list[charts.Bucket]:
+def progress(history: History, step_us: int) -> list[charts.TimeBucket]:
     """Return the number of messages that the application processed in each time step."""
-    buckets = [charts.Bucket() for _ in range(history.end // step_us + 1)]
+    buckets = [charts.TimeBucket() for _ in range(history.end // step_us + 1)]
     for samples in history.progress.values():
         for before, after in pairwise(samples):
             buckets[after.time // step_us].acknowledged += max(0, after.processed_count - before.processed_count)
     return buckets
 
 
-def output_lanes(axis: charts.Axis, history: History) -> str:
+def draw_output_lanes(axis: charts.TimeAxis, history: History) -> str:
     """Draw one timeline row per process, with a mark wherever it printed something. A mark's tooltip shows the
     lines."""
     marks: defaultdict[str, defaultdict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
     for line in history.output:
         marks[line.process][int(axis.x(line.time)) // 3 * 3].append(line.text)
     plot = charts.LANE * len(marks)
-    parts = charts.background(axis, history.windows, plot)
+    parts = charts.draw_background(axis, history.windows, plot)
     for position, (process, lines_at) in enumerate(marks.items()):
         top = position * charts.LANE
-        parts.append(charts.lane_label(process, top))
+        parts.append(charts.draw_lane_label(process, top))
         parts += [
             f'<rect class="n1" x="{x}" y="{top + 5}" width="2.5" height="14">'
             f"<title>{escape(chr(10).join(lines[:TOOLTIP_LINES]))}</title></rect>"
@@ -44,7 +44,7 @@ def output_lanes(axis: charts.Axis, history: History) -> str:
     return charts.svg(plot + charts.AXIS_HEIGHT, "output of the application over time", parts)
 
 
-def timeline(history: History) -> str:
+def timeline_table(history: History) -> str:
     """Return a table of the faults and the application's output in time order."""
     rows = [(line.time, "", line.process, line.text) for line in history.output]
     rows += [
@@ -54,7 +54,7 @@ def timeline(history: History) -> str:
     for name, injected, healed in history.windows:
         rows += [
             (injected, "injected", "fault", name),
-            (healed, "healed", "healed", name + _resumption(history, healed)),
+            (healed, "healed", "healed", name + _describe_resume_time(history, healed)),
         ]
     rows = sorted((row for row in rows if row[0] != NEVER), key=lambda row: row[0])
     note = ""
@@ -71,7 +71,7 @@ def timeline(history: History) -> str:
     return f'{note}<div class="card log" tabindex="0"><table class="narrow">{cells}</table></div>'
 
 
-def _resumption(history: History, healed: int) -> str:
+def _describe_resume_time(history: History, healed: int) -> str:
     """Describe how long the slowest queue or consumer group took to resume after a fault."""
     times = [resumed_at(samples, healed) for samples in history.progress.values()]
     resumed = [time for time in times if time is not None]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftmq.testing import statistics
 from raftmq.testing.charts import round_up_axis_limit
-from raftmq.testing.history.history import NEVER, History, Outcome, Window
+from raftmq.testing.history.history import NEVER, FaultWindow, History, Outcome
 from raftmq.testing.history.properties import availability
 
 SILENT_US = 2_500_000
@@ -21,7 +21,7 @@ GAP_US = 1_000_000
 
 
 @dataclass(slots=True)
-class Bucket:
+class TimeBucket:
     """The operations that ended in one time step. Latencies are in milliseconds, and cover acknowledged records."""
 
     acknowledged: int = 0
@@ -29,11 +29,11 @@ class Bucket:
     unknown: int = 0
     latencies_ms: list[float] = field(default_factory=list)
 
-    def percentile(self, part: float) -> float | None:
+    def latency_percentile(self, part: float) -> float | None:
         return statistics.percentile(self.latencies_ms, part) if self.latencies_ms else None
 
 
-class Span(NamedTuple):
+class TimeSpan(NamedTuple):
     """A period of leadership or unavailability, in microseconds. ``node`` is the leader, or 0 if there is none."""
 
     begin: int
@@ -42,9 +42,9 @@ class Span(NamedTuple):
     term: int = 0
 
 
-def buckets(history: History, step_us: int) -> list[Bucket]:
+def time_buckets(history: History, step_us: int) -> list[TimeBucket]:
     """Return one bucket per time step of the run."""
-    buckets = [Bucket() for _ in range(history.end // step_us + 1)]
+    buckets = [TimeBucket() for _ in range(history.end // step_us + 1)]
     sends = history.sends
     for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True):
         if returned == NEVER:
@@ -60,35 +60,35 @@ def buckets(history: History, step_us: int) -> list[Bucket]:
     return buckets
 
 
-def leadership(history: History) -> dict[str, list[Span]]:
+def leadership_spans(history: History) -> dict[str, list[TimeSpan]]:
     """Return the leaders of each partition over time, as the nodes reported them."""
-    spans: dict[str, list[Span]] = {}
-    present: dict[str, Span] = {}
+    spans: dict[str, list[TimeSpan]] = {}
+    present: dict[str, TimeSpan] = {}
     for time, node, leads in history.observations:
         for partition, (term, *_) in leads.items():
             now = present.get(partition)
             if now is not None and (now.node, now.term) == (node, term) and time - now.end <= SILENT_US:
                 present[partition] = now._replace(end=time)
             elif now is None or term >= now.term:
-                _close(spans, present, partition)
-                present[partition] = Span(time, time, node, term)
+                _close_span(spans, present, partition)
+                present[partition] = TimeSpan(time, time, node, term)
         for partition in [p for p, now in present.items() if now.node == node and p not in leads]:
-            _close(spans, present, partition)
+            _close_span(spans, present, partition)
     for partition in list(present):
-        _close(spans, present, partition)
+        _close_span(spans, present, partition)
     return dict(sorted(spans.items()))
 
 
-def _close(spans: dict[str, list[Span]], present: dict[str, Span], partition: str) -> None:
+def _close_span(spans: dict[str, list[TimeSpan]], present: dict[str, TimeSpan], partition: str) -> None:
     span = present.pop(partition, None)
     if span is not None:
         spans.setdefault(partition, []).append(span)
 
 
-def unavailable(history: History) -> dict[str, list[Span]]:
+def unavailability_spans(history: History) -> dict[str, list[TimeSpan]]:
     """Return each partition's periods without an acknowledgement while a send was pending."""
     outages = availability.outages(history, GAP_US)
-    return {history.name(partition): [Span(*outage) for outage in spans] for partition, spans in outages.items()}
+    return {history.name(partition): [TimeSpan(*outage) for outage in spans] for partition, spans in outages.items()}
 
 
 # -- drawing -----------------------------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ NAME_MAX = 40
 Scale = Callable[[float], float]
 
 
-class Axis:
+class TimeAxis:
     """Maps times in microseconds to x coordinates."""
 
     def __init__(self, end_us: int) -> None:
@@ -130,26 +130,26 @@ def svg(height: int, label: str, body: Sequence[str]) -> str:
     )
 
 
-def background(axis: Axis, windows: Sequence[Window], plot: int) -> list[str]:
+def draw_background(axis: TimeAxis, windows: Sequence[FaultWindow], plot: int) -> list[str]:
     """Draw the fault periods and the time axis of a chart whose plot is `plot` pixels high."""
-    return [*_draw_fault_periods(axis, windows, plot), *_time_axis(axis, plot, plot + AXIS_HEIGHT)]
+    return [*_draw_fault_periods(axis, windows, plot), *_draw_time_axis(axis, plot, plot + AXIS_HEIGHT)]
 
 
-def lane_label(name: str, top: int) -> str:
+def draw_lane_label(name: str, top: int) -> str:
     return f'<text class="tick" x="{LEFT - 8}" y="{top + 15}" text-anchor="end">{escape(name)}</text>'
 
 
-def _draw_fault_periods(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
+def _draw_fault_periods(axis: TimeAxis, windows: Sequence[FaultWindow], height: int) -> list[str]:
     """Draw the periods with an active fault as a shaded background."""
     return [
         f'<rect class="fault" x="{axis.x(w.injected)}" y="0" '
-        f'width="{max(2.0, axis.x(_end(axis, w)) - axis.x(w.injected)):.1f}" height="{height}">'
-        f"<title>{escape(w.name)}: {w.injected / 1e6:.1f} s to {_end(axis, w) / 1e6:.1f} s</title></rect>"
+        f'width="{max(2.0, axis.x(_fault_end_us(axis, w)) - axis.x(w.injected)):.1f}" height="{height}">'
+        f"<title>{escape(w.name)}: {w.injected / 1e6:.1f} s to {_fault_end_us(axis, w) / 1e6:.1f} s</title></rect>"
         for w in windows
     ]
 
 
-def _draw_fault_names(axis: Axis, windows: Sequence[Window]) -> list[str]:
+def _draw_fault_names(axis: TimeAxis, windows: Sequence[FaultWindow]) -> list[str]:
     """Draw the names of the faults in two rows above their shading, omitting names that would overlap."""
     parts = []
     free = [0.0, 0.0]
@@ -163,11 +163,11 @@ def _draw_fault_names(axis: Axis, windows: Sequence[Window]) -> list[str]:
     return parts
 
 
-def _end(axis: Axis, window: Window) -> int:
+def _fault_end_us(axis: TimeAxis, window: FaultWindow) -> int:
     return axis.end_us if window.healed == NEVER else window.healed
 
 
-def _time_axis(axis: Axis, top: int, height: int) -> list[str]:
+def _draw_time_axis(axis: TimeAxis, top: int, height: int) -> list[str]:
     parts = []
     for second in axis.ticks():
         x = axis.x(second * 1e6)
@@ -194,14 +194,14 @@ def _draw_line(points: Sequence[tuple[float, float] | None], css: str) -> str:
     return "".join(drawn)
 
 
-def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
+def throughput(axis: TimeAxis, buckets: Sequence[TimeBucket], step_us: int, windows: Sequence[FaultWindow]) -> str:
     """Draw stacked bars of acknowledged, failed and unknown operations."""
     plot = 162
     height = 184
     per_second = 1e6 / step_us
     top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
     top = round_up_axis_limit(top)
-    parts = background(axis, windows, plot)
+    parts = draw_background(axis, windows, plot)
     for share in (0.0, 0.5, 1.0):
         y = plot - share * (plot - HEAD)
         parts.append(f'<line class="grid" x1="{LEFT}" y1="{y:.1f}" x2="{LEFT + PLOT}" y2="{y:.1f}"/>')
@@ -219,7 +219,7 @@ def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Seq
     return svg(height, "records per second over time", parts)
 
 
-def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
+def latency(axis: TimeAxis, buckets: Sequence[TimeBucket], step_us: int, windows: Sequence[FaultWindow]) -> str:
     """Draw the median and the 99th percentile on a logarithmic scale."""
     plot = 150
     height = 172
@@ -231,7 +231,7 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
         part = (math.log10(max(value, 1.0)) - low) / (high - low)
         return plot - part * (plot - 8)
 
-    parts = background(axis, windows, plot)
+    parts = draw_background(axis, windows, plot)
     for power in range(low, high + 1):
         text = f"{10**power:,} ms" if power < 3 else f"{10 ** (power - 3):,} s"
         at = y(10**power)
@@ -240,24 +240,26 @@ def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequen
     for share, css in ((0.99, "p99"), (0.5, "p50")):
         points: list[tuple[float, float] | None] = []
         for position, bucket in enumerate(buckets):
-            value = bucket.percentile(share)
+            value = bucket.latency_percentile(share)
             points.append(None if value is None else (axis.x((position + 0.5) * step_us), y(value)))
         parts.append(_draw_line(points, css))
     return svg(height, "latency over time", parts)
 
 
-def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]], windows: Sequence[Window]) -> str:
+def lanes(
+    axis: TimeAxis, leaders: dict[str, list[TimeSpan]], gaps: dict[str, list[TimeSpan]], windows: Sequence[FaultWindow]
+) -> str:
     """Draw one timeline row per partition, with its leader in the node's colour and its outages in red below."""
     names = sorted(set(leaders) | set(gaps), key=lambda name: (name != "/0", name))
     plot = LANE * len(names)
     height = plot + AXIS_HEIGHT
-    parts = background(axis, windows, plot)
+    parts = draw_background(axis, windows, plot)
     for position, name in enumerate(names):
         top = position * LANE
         shown = "controller" if name == "/0" else name
-        parts.append(lane_label(shown, top))
+        parts.append(draw_lane_label(shown, top))
         spans = leaders.get(name, ())
-        parts += [_gap_rectangle(axis, before, after, top) for before, after in silences(spans)]
+        parts += [_draw_leader_gap(axis, before, after, top) for before, after in unresponsive_leader_gaps(spans)]
         parts += [_draw_leadership(axis, span, top) for span in spans]
         parts += [
             f'<rect class="gap" x="{axis.x(gap.begin)}" y="{top + 18}" '
@@ -268,7 +270,7 @@ def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]
     return svg(height, "leaders over time", parts)
 
 
-def _draw_leadership(axis: Axis, span: Span, top: int) -> str:
+def _draw_leadership(axis: TimeAxis, span: TimeSpan, top: int) -> str:
     width = max(1.5, axis.x(span.end) - axis.x(span.begin))
     label = (
         f'<text class="node-label" x="{axis.x(span.begin) + 4}" y="{top + 14}">{span.node}</text>' if width > 16 else ""
@@ -280,7 +282,7 @@ def _draw_leadership(axis: Axis, span: Span, top: int) -> str:
     )
 
 
-def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
+def unresponsive_leader_gaps(spans: Sequence[TimeSpan]) -> list[tuple[TimeSpan, TimeSpan]]:
     """Return the pairs of consecutive leadership periods with the same leader and term, between which the leader did
     not answer status polls.
 
@@ -289,7 +291,7 @@ def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
     return [(a, b) for a, b in pairwise(spans) if (a.node, a.term) == (b.node, b.term)]
 
 
-def _gap_rectangle(axis: Axis, before: Span, after: Span, top: int) -> str:
+def _draw_leader_gap(axis: TimeAxis, before: TimeSpan, after: TimeSpan, top: int) -> str:
     begin = axis.x(before.end)
     end = axis.x(after.begin)
     return (

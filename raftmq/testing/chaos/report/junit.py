@@ -10,9 +10,14 @@ import re
 from pathlib import Path
 from xml.etree.ElementTree import Element, ElementTree, SubElement, indent
 
-from raftmq.testing.chaos.verdict import Level, Verdict
+from raftmq.testing.chaos.verdict import RunOutcome, Verdict
 
-_RESULTS = {Level.PASS: "", Level.FAIL: "failure", Level.INVALID: "error", Level.UNAVAILABLE: "skipped"}
+_RESULTS = {
+    RunOutcome.PASS: "",
+    RunOutcome.FAIL: "failure",
+    RunOutcome.INVALID: "error",
+    RunOutcome.UNAVAILABLE: "skipped",
+}
 _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 """Characters that XML cannot hold, such as the escape codes in an application's colored output."""
 
@@ -43,7 +48,7 @@ def write(path: Path, verdict: Verdict) -> None:
         elif fault["fired"]:
             add(name, "", "")
         else:  # a run can pass although a repeating fault missed now and then
-            result = "skipped" if verdict.level is Level.PASS else "error"
+            result = "skipped" if verdict.level is RunOutcome.PASS else "error"
             add(name, result, fault.get("error") or "The fault had no measurable effect.")
     suite.set("tests", str(len(suite)))
     for attribute, result in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped")):

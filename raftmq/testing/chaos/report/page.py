@@ -93,16 +93,16 @@ def _resources_html(figures: dict[str, Any]) -> str:
 
 def _charts_html(events: History) -> str:
     step = max(SHORTEST_STEP_US, -(-events.end // STEPS))
-    axis = charts.Axis(events.end)
-    slices = charts.buckets(events, step)
-    leaders = charts.leadership(events)
-    gaps = charts.unavailable(events)
+    axis = charts.TimeAxis(events.end)
+    slices = charts.time_buckets(events, step)
+    leaders = charts.leadership_spans(events)
+    gaps = charts.unavailability_spans(events)
     windows = events.windows
     if events.process_events and not len(events.sends):  # the application is alone, so the built-in topic is unused
         leaders = {name: spans for name, spans in leaders.items() if not name.startswith(f"{TOPIC}/")}
     nodes = sorted({observation.node for observation in events.observations})
     node_key = "".join(f'<i style="background:var(--n{node % charts.NODE_CLASSES})"></i>node {node}' for node in nodes)
-    if any(map(charts.silences, leaders.values())):
+    if any(map(charts.unresponsive_leader_gaps, leaders.values())):
         node_key += '<i class="unheard" style="background:var(--ink)"></i>pale: the leader did not respond'
     longest = max((gap.end - gap.begin for spans in gaps.values() for gap in spans), default=0)
     caption = f"longest: {longest / 1e6:.1f} s" if longest else "did not occur"
@@ -127,8 +127,8 @@ def _charts_html(events: History) -> str:
             _card(charts.throughput(axis, application.progress(events, wide), wide, windows)),
         ]
     if events.process_events:
-        sections += ["<h2>Application output</h2>", _card(application.output_lanes(axis, events))]
-        sections.append(application.timeline(events))
+        sections += ["<h2>Application output</h2>", _card(application.draw_output_lanes(axis, events))]
+        sections.append(application.timeline_table(events))
     sections += [f'<h2>Leaders</h2><p class="key">{node_key}</p>', _card(charts.lanes(axis, leaders, gaps, windows))]
     return "".join(sections)
 

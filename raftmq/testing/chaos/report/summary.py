@@ -9,14 +9,19 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raftmq.testing.chaos.verdict import REPORT_FILE, Level, Verdict
+from raftmq.testing.chaos.verdict import REPORT_FILE, RunOutcome, Verdict
 
-STYLES = {Level.PASS: "bold green", Level.FAIL: "bold red", Level.INVALID: "bold yellow", Level.UNAVAILABLE: "bold"}
+STYLES = {
+    RunOutcome.PASS: "bold green",
+    RunOutcome.FAIL: "bold red",
+    RunOutcome.INVALID: "bold yellow",
+    RunOutcome.UNAVAILABLE: "bold",
+}
 MEANINGS = {
-    Level.PASS: "PASS means that the faults took effect, and that every property was checked and holds.",
-    Level.FAIL: "FAIL means that a property is violated.",
-    Level.INVALID: "INVALID means that no violation was found, but that the run proves nothing.",
-    Level.UNAVAILABLE: "UNAVAILABLE means that this machine cannot run the experiment.",
+    RunOutcome.PASS: "PASS means that the faults took effect, and that every property was checked and holds.",
+    RunOutcome.FAIL: "FAIL means that a property is violated.",
+    RunOutcome.INVALID: "INVALID means that no violation was found, but that the run proves nothing.",
+    RunOutcome.UNAVAILABLE: "UNAVAILABLE means that this machine cannot run the experiment.",
 }
 EVIDENCE_SHOWN = 3
 
@@ -25,14 +30,16 @@ UNOBSERVED_S = 3
 
 
 def render(verdict: Verdict, folder: Path) -> RenderableType:
-    parts: list[RenderableType] = [table for table in (_faults(verdict), _properties(verdict)) if table.row_count]
+    parts: list[RenderableType] = [
+        table for table in (_faults_table(verdict), _properties_table(verdict)) if table.row_count
+    ]
     figures = verdict.figures
     if figures:
         parts += map(Text, describe_statistics(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
     parts += [Text(f"  warning: {warning}", style="yellow") for warning in figures.get("warnings", ())]
-    if verdict.level in (Level.INVALID, Level.UNAVAILABLE):
+    if verdict.level in (RunOutcome.INVALID, RunOutcome.UNAVAILABLE):
         parts.append(Text(MEANINGS[verdict.level], style="dim"))
     parts += map(Text, figures.get("message_life", ()))
     if figures:
@@ -49,7 +56,7 @@ def describe_statistics(figures: dict[str, Any]) -> list[str]:
             f"{figures['failed']:,} failed, and {figures['unknown']:,} had an unknown outcome. "
             f"Consumers received {figures['polled']:,}."
         )
-    lines += _rates(figures.get("rates", {}))
+    lines += _describe_rates(figures.get("rates", {}))
     if (outage := figures.get("unavailable_in_faults_s")) is not None:
         lines.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
         if (whole := figures.get("unavailable_s", 0)) > outage:
@@ -81,7 +88,7 @@ def describe_statistics(figures: dict[str, Any]) -> list[str]:
             )
         )
     for source, counts in figures.get("application", {}).items():
-        lines += _application(source, counts)
+        lines += _describe_application_counts(source, counts)
     if "restore_points" in (storage := figures.get("storage", {})):
         lines.append(
             f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
@@ -99,7 +106,7 @@ def describe_statistics(figures: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
+def _describe_rates(rates: dict[str, dict[str, Any]]) -> list[str]:
     """Describe each measured rate, and the fixed rates together."""
     lines = []
     measured = sum("capacities" in rate for rate in rates.values())
@@ -119,7 +126,7 @@ def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
     return lines
 
 
-def _application(source: str, counts: dict[str, Any]) -> list[str]:
+def _describe_application_counts(source: str, counts: dict[str, Any]) -> list[str]:
     lines = []
     if source.startswith("queue "):
         lines.append(
@@ -144,7 +151,7 @@ def _format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _faults(verdict: Verdict) -> Table:
+def _faults_table(verdict: Verdict) -> Table:
     table = Table("FAULT", "FROM", "TO", "TOOK EFFECT", "INJECTED BY", box=None, pad_edge=False)
     for fault in verdict.faults:
         table.add_row(
@@ -165,7 +172,7 @@ def cause(fault: dict[str, Any]) -> str:
     return f"a call of {call['process']}{group}, for {call['partition']} offset {call['offset']}"
 
 
-def _properties(verdict: Verdict) -> Table:
+def _properties_table(verdict: Verdict) -> Table:
     """List the properties. For an application, those of the broker that hold share the last row."""
     table = Table("PROPERTY", "RESULT", "CASES CHECKED", "", box=None, pad_edge=False)
     others = [judged for judged in verdict.judged if not judged.name.startswith("application-")]

@@ -21,7 +21,7 @@ SLOW_LOG_SYNC_US = 10
 FAILED, SLOWED, CHANGED, READS_FAILED, READS_SLOWED, DIED, RATED, REFUSED, NOT_KEPT = range(16, 25)
 
 
-def why_missing() -> str | None:
+def why_cannot_build() -> str | None:
     """Return why this machine cannot build the library, or None if it can."""
     return None if shutil.which("cc") else "no C compiler: 'cc' is not on PATH"
 

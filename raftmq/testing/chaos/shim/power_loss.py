@@ -24,7 +24,7 @@ _NOT_THE_NODES = ("LOG", "LOCK")
 """RocksDB's info log, whose writes bypass the library, and its empty lock file."""
 
 
-class _Row(NamedTuple):
+class _FileSyncState(NamedTuple):
     length: int
     syncs: int
 
@@ -40,7 +40,7 @@ class SyncTable:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._undo = path.with_name(path.name + ".undo")
+        self._undo_log_path = path.with_name(path.name + ".undo")
         with path.open("wb") as file:
             file.truncate(FILES * _ROW.size)
 
@@ -49,7 +49,7 @@ class SyncTable:
 
         Overwritten bytes are not counted.
         """
-        return {path: size - row.length for path, size, row in self._files(directory) if size > row.length}
+        return {path: size - row.length for path, size, row in self._tracked_files(directory) if size > row.length}
 
     def roll_back_unsynced(self, directory: Path) -> dict[Path, int]:
         """Roll back the unsynced data in `directory`, and return the bytes lost by each file that lost any.
@@ -58,7 +58,7 @@ class SyncTable:
         """
         lost: dict[Path, int] = {}
         kept = self._read_undo_log()
-        for path, size, row in list(self._files(directory)):
+        for path, size, row in list(self._tracked_files(directory)):
             bytes_lost = max(0, size - row.length)
             if bytes_lost:
                 os.truncate(path, row.length)
@@ -70,12 +70,14 @@ class SyncTable:
                     bytes_lost += len(inode_kept.bytes)
             if bytes_lost:
                 lost[path] = bytes_lost
-        self._undo.unlink(missing_ok=True)
+        self._undo_log_path.unlink(missing_ok=True)
         return lost
 
-    def _files(self, directory: Path) -> Iterator[tuple[Path, int, _Row]]:
+    def _tracked_files(self, directory: Path) -> Iterator[tuple[Path, int, _FileSyncState]]:
         """Yield each existing file that the node wrote, with its size and its row in the table of synced lengths."""
-        rows = {inode: _Row(length, syncs) for inode, length, syncs, _ in _ROW.iter_unpack(self.path.read_bytes())}
+        rows = {
+            inode: _FileSyncState(length, syncs) for inode, length, syncs, _ in _ROW.iter_unpack(self.path.read_bytes())
+        }
         for path in sorted(directory.rglob("*")):
             try:
                 status = path.stat()
@@ -91,7 +93,7 @@ class SyncTable:
         A truncated last record is ignored, because its write never happened.
         """
         kept: dict[int, list[_OverwrittenRange]] = defaultdict(list)
-        content = self._undo.read_bytes() if self._undo.exists() else b""
+        content = self._undo_log_path.read_bytes() if self._undo_log_path.exists() else b""
         at = 0
         while at + _ROW.size <= len(content):
             inode, syncs, offset, count = _ROW.unpack_from(content, at)

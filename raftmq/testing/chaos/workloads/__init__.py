@@ -35,10 +35,10 @@ from raftmq.testing.chaos.workloads import (
     transactions,
     work_queue,
 )
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
 
 
-def start(plan: WorkloadPlan, load: Load, number: int, seed: int, producer: int | None = None) -> None:
+def start(plan: WorkloadPlan, load: LoadContext, number: int, seed: int, producer: int | None = None) -> None:
     """Start the tasks of the workload at index `number`. They end when ``load.stopping`` is set.
 
     `producer` selects a single producer of the workload ``produce``.
@@ -50,17 +50,19 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int, producer: int 
                 load.start(f"produce-{number}-{i}", sender.run())
         case Consume():
             for i in range(plan.consumers):
-                load.start_endless(
+                load.start_background_task(
                     f"consume-{number}-{i}", produce_consume.consume(load, f"consumer-{number + 1}.{i + 1}")
                 )
         case AskLatest():
-            load.start(f"latest-{number}", produce_consume.ask_latest(plan, load))
+            load.start(f"latest-{number}", produce_consume.poll_latest_offsets(plan, load))
         case Churn():
             for i in range(plan.clients):
                 rng = random.Random(f"{seed}/{number}/{i}")
                 load.start(f"churn-{number}-{i}", produce_consume.churn(plan, load, rng))
         case Zombie():
-            load.start(f"zombie-{number}", produce_consume.Succession(plan, load, f"zombie-{number + 1}").run())
+            load.start(
+                f"zombie-{number}", produce_consume.ProducerTakeoverLoop(plan, load, f"zombie-{number + 1}").run()
+            )
         case ConsumerGroup():
             group.start(plan, load, number, seed)
         case WorkQueue():
@@ -78,7 +80,7 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int, producer: int 
                 user = transactions.TransactionLoop(plan, load, transactions.producer_name(number, i), rng)
                 load.start(f"transactions-{number}-{i}", user.run())
         case NewestOfEachKey():
-            load.start(f"newest-{number}", compaction.Keys(plan, load, number, seed).run())
+            load.start(f"newest-{number}", compaction.CompactedKeyWriter(plan, load, number, seed).run())
 
 
 def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
@@ -118,7 +120,7 @@ def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
     return kafka.why_unavailable(tls=tls) if isinstance(plan, KafkaClients) else ""
 
 
-def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+def worker(plan: WorkloadPlan, load: LoadContext, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
     """Return the coroutine of one worker, for a workload that supports worker processes."""
     match plan:
         case ConsumerGroup():

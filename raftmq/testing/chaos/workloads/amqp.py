@@ -20,10 +20,10 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from typing import Any
 
-from raftmq.protocols.amqp.declarations import GROUP, Declaration, group_settings
+from raftmq.protocols.amqp.declarations import GROUP, Declaration, to_queue_group_settings
 from raftmq.testing.chaos.experiment import AmqpClients
 from raftmq.testing.chaos.workloads.node_choice import NodeChoice
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, LoadContext, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 ARGUMENTS = {"x-queue-type": "quorum"}
@@ -49,7 +49,7 @@ def label(topic: str) -> str:
     return Declaration(topic, arguments=ARGUMENTS).label
 
 
-def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
+def start(plan: AmqpClients, load: LoadContext, number: int, seed: int) -> None:
     logging.getLogger("pika").setLevel(logging.CRITICAL)  # node failures are expected here
     for i in range(plan.publishers):
         rng = random.Random(f"{seed}/{number}/p{i}")
@@ -58,12 +58,12 @@ def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
         load.start(f"amqp-publish-{number}-{i}", publisher.run())
     if plan.consumers:
         queue = WatchedQueue(load, GROUP)
-        load.start_working(f"amqp-consume-{number}", _consume(plan, queue, number, seed))
+        load.start_worker_task(f"amqp-consume-{number}", _consume(plan, queue, number, seed))
 
 
 async def _consume(plan: AmqpClients, queue: WatchedQueue, number: int, seed: int) -> None:
     # Create the queue as a declaration would, except that the log keeps acknowledged messages for the final read.
-    await queue.make(replace(group_settings(Declaration(queue.load.topic)), retention="log"), by_value=True)
+    await queue.create(replace(to_queue_group_settings(Declaration(queue.load.topic)), retention="log"), by_value=True)
     async with asyncio.TaskGroup() as consumers:
         for i in range(plan.consumers):
             rng = random.Random(f"{seed}/{number}/c{i}")
@@ -82,9 +82,9 @@ class _Connection:
         from pika import ConnectionParameters
         from pika.adapters.asyncio_connection import AsyncioConnection
 
-        self._lost: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._lost_future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._opened: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self._closed: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._channel_closed_future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.channel: Any = None
         self._connection: Any = AsyncioConnection(
             ConnectionParameters(*address, socket_timeout=CONNECT_S, stack_timeout=CONNECT_S),
@@ -95,23 +95,23 @@ class _Connection:
         )
 
     def _mark_lost(self, _what: object, why: object) -> None:
-        if not self._lost.done():
-            self._lost.set_result(why)
+        if not self._lost_future.done():
+            self._lost_future.set_result(why)
 
     def _on_channel_closed(self, channel: object, why: object) -> None:
         from pika.exceptions import ChannelClosedByClient
 
         if isinstance(why, ChannelClosedByClient):
-            self._closed.set_result(None)
+            self._channel_closed_future.set_result(None)
         self._mark_lost(channel, why)
 
     def check(self) -> None:
         """Raise _Lost if the connection or its channel is gone."""
-        if self._lost.done():
-            raise _Lost(repr(self._lost.result()))
+        if self._lost_future.done():
+            raise _Lost(repr(self._lost_future.result()))
 
-    async def _await(self, answer: asyncio.Future[Any]) -> Any:
-        await asyncio.wait({answer, self._lost}, return_when=asyncio.FIRST_COMPLETED)
+    async def _await_unless_lost(self, answer: asyncio.Future[Any]) -> Any:
+        await asyncio.wait({answer, self._lost_future}, return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
             self.check()
         return answer.result()
@@ -123,10 +123,10 @@ class _Connection:
         self.check()
         answer = asyncio.get_running_loop().create_future()
         method(*arguments, **named, **{by: answer.set_result})
-        return await self._await(answer)
+        return await self._await_unless_lost(answer)
 
     async def open(self) -> None:
-        await self._await(self._opened)
+        await self._await_unless_lost(self._opened)
         self.channel = await self.ask(self._connection.channel, by="on_open_callback")
         self.channel.add_on_close_callback(self._on_channel_closed)
 
@@ -134,7 +134,7 @@ class _Connection:
         """Close the channel and wait for the node's reply. Raises _Lost if the connection fails."""
         self.check()
         self.channel.close()
-        await self._await(self._closed)
+        await self._await_unless_lost(self._channel_closed_future)
 
     def drop(self) -> None:
         if self._connection.is_open:
@@ -142,9 +142,9 @@ class _Connection:
 
 
 @dataclass
-class _Program:
+class _AmqpClient:
     plan: AmqpClients
-    load: Load
+    load: LoadContext
     name: str
     node: NodeChoice[tuple[str, int]]
     rng: random.Random
@@ -156,25 +156,25 @@ class _Program:
         try:
             with self.load.attempt(self.name):
                 await line.open()
-                await self._declare(line)
+                await self._declare_queue(line)
             yield line
-            self.node.begin_next_stay()
+            self.node.rotate_starting_node()
         finally:
             line.drop()
 
-    async def _declare(self, line: _Connection) -> None:
+    async def _declare_queue(self, line: _Connection) -> None:
         await line.ask(line.channel.queue_declare, self.load.topic, durable=True, arguments=ARGUMENTS)
 
-    def _end_of_life(self) -> float:
+    def _connection_deadline(self) -> float:
         return asyncio.get_running_loop().time() + self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
 
     async def _on_connection_lost(self, name: str, error: _Lost) -> None:
         self.load.recorder.write("died", client=name, error="CONNECTION_LOST", message=str(error)[:200])
-        self.node.move_on()
+        self.node.move_to_next_node()
         await asyncio.sleep(BACK_OFF_S)
 
 
-class _Publisher(_Program):
+class _Publisher(_AmqpClient):
     """A publisher. Each connection counts as a new client, because AMQP guarantees order only within a channel."""
 
     async def run(self) -> None:
@@ -209,12 +209,12 @@ class _Publisher(_Program):
                     recorder.settle("send", unconfirmed.pop(tag), "info", error="NACK")
 
         await line.ask(line.channel.confirm_delivery, on_confirm)
-        tags, ends, persistent = itertools.count(1), self._end_of_life(), BasicProperties(delivery_mode=2)
+        tags, ends, persistent = itertools.count(1), self._connection_deadline(), BasicProperties(delivery_mode=2)
         async for count in load.batches_due(self.plan.rate / self.plan.publishers):
             line.check()
             for _ in range(min(count, UNCONFIRMED_MAX - len(unconfirmed))):
                 value = recorder.new_value()
-                op = recorder.invoke("send", client=name, partition=load.partition_name(0), values=[value])
+                op = recorder.record_invocation("send", client=name, partition=load.partition_name(0), values=[value])
                 unconfirmed[next(tags)] = op
                 line.channel.basic_publish("", load.topic, encode(value, self.plan.value_bytes), persistent)
             if asyncio.get_running_loop().time() > ends:
@@ -224,7 +224,7 @@ class _Publisher(_Program):
             await asyncio.sleep(TICK_S)
 
 
-class _Consumer(_Program):
+class _Consumer(_AmqpClient):
     async def run(self) -> None:
         while True:
             try:
@@ -235,7 +235,7 @@ class _Consumer(_Program):
 
     async def _consume(self, line: _Connection) -> None:
         load = self.load
-        ends = self._end_of_life()
+        ends = self._connection_deadline()
         held: list[_Held] = []
         with load.attempt(self.name):
             await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
@@ -245,12 +245,12 @@ class _Consumer(_Program):
             await asyncio.sleep(TICK_S if load.stopping.is_set() else HOLD_S)
             line.check()
             is_last = asyncio.get_running_loop().time() > ends
-            operations, held[:] = self._settle(line, held), []
+            operations, held[:] = self._ack_or_requeue(line, held), []
             outcome = "info"
             try:
                 # It also asks if it has settled nothing, which tells an empty queue from one that is out of reach.
                 with load.attempt(self.name):
-                    await (line.close() if is_last else self._declare(line))
+                    await (line.close() if is_last else self._declare_queue(line))
                 outcome = "ok"
             finally:
                 for op in operations:
@@ -266,7 +266,7 @@ class _Consumer(_Program):
         recorder.write("deliver", **about, attempt=attempt, failures=0, value=value, key="", left=0)
         held.append((delivery.delivery_tag, about))
 
-    def _settle(self, line: _Connection, held: Sequence[_Held]) -> list[int]:
+    def _ack_or_requeue(self, line: _Connection, held: Sequence[_Held]) -> list[int]:
         """Acknowledge or requeue the messages, and return the history's operation numbers for the acknowledgements.
 
         For a requeued message, the only guarantee is that it is redelivered.
@@ -276,6 +276,6 @@ class _Consumer(_Program):
             if self.rng.random() < PUT_BACK and not self.load.stopping.is_set():
                 line.channel.basic_nack(tag, requeue=True)
             else:
-                operations.append(self.load.recorder.invoke("verdict", **about, verdict="ack", results=[]))
+                operations.append(self.load.recorder.record_invocation("verdict", **about, verdict="ack", results=[]))
                 line.channel.basic_ack(tag)
         return operations

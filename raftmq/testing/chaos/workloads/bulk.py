@@ -14,7 +14,7 @@ from functools import partial
 from raftmq.client import Client, Producer, RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import BULK_TOPIC, StoragePlan
-from raftmq.testing.chaos.workloads.shared_state import Load, outcome_name
+from raftmq.testing.chaos.workloads.shared_state import LoadContext, outcome_name
 from raftmq.testing.clients.producer import track_send
 from raftmq.testing.history.history import FOREIGN
 
@@ -38,7 +38,7 @@ def decode(data: bytes | None) -> int:
     return value if data == encode(value) else FOREIGN
 
 
-def start(plan: StoragePlan, nodes: Sequence[int], first_value: int, load: Load) -> None:
+def start(plan: StoragePlan, nodes: Sequence[int], first_value: int, load: LoadContext) -> None:
     """Start the load that follows the fill, which has used the values below `first_value`."""
     load.start(TOPIC, BulkTopic(plan, load, nodes, first_value).run())
 
@@ -46,7 +46,7 @@ def start(plan: StoragePlan, nodes: Sequence[int], first_value: int, load: Load)
 class BulkTopic:
     """Writes to a topic that has a partition for each node, and records the offset of every acknowledged record."""
 
-    def __init__(self, plan: StoragePlan, load: Load, nodes: Sequence[int], first_value: int = 0) -> None:
+    def __init__(self, plan: StoragePlan, load: LoadContext, nodes: Sequence[int], first_value: int = 0) -> None:
         self._plan = plan
         self._load = load
         self._nodes = nodes

@@ -18,8 +18,8 @@ from raftmq.client._consume.membership import Partition
 from raftmq.client.groups import CommittedOffset
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.testing.chaos.experiment import ConsumerGroup
-from raftmq.testing.chaos.workloads.shared_state import Load, lag_of
-from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit
+from raftmq.testing.chaos.workloads.shared_state import LoadContext, lag_of
+from raftmq.testing.clients.group_member import OffsetCommit, RecordedOffsetCalls, simulate_process_pause, try_commit
 
 ASK_EVERY_S = 0.3
 ASK_TIMEOUT_MS = 5_000
@@ -30,17 +30,17 @@ FREEZES = 0.04
 """The fraction of batches after which a zombie member pauses."""
 
 
-def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
+def start(plan: ConsumerGroup, load: LoadContext, number: int, seed: int) -> None:
     for position, name in enumerate(names(plan, number)):
         if plan.processes:
             work = load.start_worker_process(name, plan, number, seed, position)
         else:
             work = member(plan, load, number, seed, position)
-        load.start_working(f"group-{number}-{position}", work)
-    CommittedOffsets(load, group_name(number)).watch(f"group-{number}-ask")
+        load.start_worker_task(f"group-{number}-{position}", work)
+    CommittedOffsetPoller(load, group_name(number)).watch(f"group-{number}-ask")
 
 
-def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+def member(plan: ConsumerGroup, load: LoadContext, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
     """Return the coroutine that runs the consumer group member with index `position` until it is cancelled."""
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Member(plan, load, group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
@@ -56,19 +56,19 @@ def group_name(number: int) -> str:
 
 
 @dataclass
-class CommittedOffsets:
+class CommittedOffsetPoller:
     """Polls a consumer group's committed offsets and records them in the history."""
 
-    load: Load
+    load: LoadContext
     name: str
 
     def watch(self, task: str) -> None:
         """Poll in a task with this name, and once more at the end."""
-        self.load.start(task, self._keep_asking())
-        self.load.backlogs.append(self._backlog)
-        self.load.last_readings.append(self._read_out)
+        self.load.start(task, self._keep_polling())
+        self.load.backlogs.append(self._fetch_lag)
+        self.load.last_readings.append(self._record_final_offsets)
 
-    async def _keep_asking(self) -> None:
+    async def _keep_polling(self) -> None:
         async with self.load.client() as client:
             while await self.load.pause(ASK_EVERY_S):
                 await self._fetch_offsets(client, ASK_TIMEOUT_MS)
@@ -84,18 +84,18 @@ class CommittedOffsets:
             }
             answer |= {"group": self.name, "offsets": offsets}
 
-    async def _backlog(self, client: Client) -> int:
+    async def _fetch_lag(self, client: Client) -> int:
         """Return the consumer group's lag, based on its committed offsets. Raises RaftmqError."""
         committed = await client.groups.committed(self.name)
         offsets = {partition: commit.offset for (_, partition), commit in committed.items()}
         return await lag_of(client, self.load.topic, offsets)
 
-    async def _read_out(self, client: Client) -> None:
+    async def _record_final_offsets(self, client: Client) -> None:
         await self._fetch_offsets(client, READ_TIMEOUT_MS)
 
 
-class _Calls(RecordedCalls):
-    def __init__(self, consumer: GroupConsumer, load: Load) -> None:
+class _RecordedOffsetCalls(RecordedOffsetCalls):
+    def __init__(self, consumer: GroupConsumer, load: LoadContext) -> None:
         super().__init__(consumer)
         self._load = load
 
@@ -122,7 +122,7 @@ class _Member:
     """A member that repeatedly joins and leaves, with a new member id each time."""
 
     plan: ConsumerGroup
-    load: Load
+    load: LoadContext
     group: str
     name: str
     is_zombie: bool
@@ -152,7 +152,7 @@ class _Member:
             on_revoked=lambda _: None,
             on_lost=lambda _: None,
         )
-        _Calls(consumer, self.load).install()
+        _RecordedOffsetCalls(consumer, self.load).install()
         self.consumer = consumer
         async with consumer:
             reading = asyncio.create_task(self._read(consumer), name=f"read-{self.name}")
@@ -192,6 +192,8 @@ class _Member:
             )
             if self.is_zombie and not load.stopping.is_set() and self.rng.random() < FREEZES:
                 load.recorder.counts["freezes"] += 1
-                await oversleep(consumer, lambda: load.pause(self.plan.session_timeout_ms / 1000 + OVERSLEPT_S))
+                await simulate_process_pause(
+                    consumer, lambda: load.pause(self.plan.session_timeout_ms / 1000 + OVERSLEPT_S)
+                )
             else:
                 await try_commit(consumer)

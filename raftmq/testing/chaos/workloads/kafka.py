@@ -14,8 +14,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from raftmq.testing.chaos.experiment import KafkaClients
-from raftmq.testing.chaos.workloads.group import CommittedOffsets
-from raftmq.testing.chaos.workloads.shared_state import TICK_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.group import CommittedOffsetPoller
+from raftmq.testing.chaos.workloads.shared_state import TICK_S, LoadContext, decode, encode
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
@@ -39,21 +39,21 @@ def group_name(number: int) -> str:
     return f"kafka-readers-{number + 1}"
 
 
-def start(plan: KafkaClients, load: Load, number: int, seed: int) -> None:
+def start(plan: KafkaClients, load: LoadContext, number: int, seed: int) -> None:
     for i in range(plan.producers):
         load.start(f"kafka-produce-{number}-{i}", _ProducerLoop(plan, load, f"kafka-{number + 1}.{i + 1}").run())
     name = group_name(number)
     for i in range(plan.members):
         member = _Member(plan, load, name, f"kafka-member-{number + 1}.{i + 1}", random.Random(f"{seed}/{number}/{i}"))
-        load.start_working(f"kafka-member-{number}-{i}", member.run())
+        load.start_worker_task(f"kafka-member-{number}-{i}", member.run())
     if plan.members:
-        CommittedOffsets(load, name).watch(f"kafka-ask-{number}")
+        CommittedOffsetPoller(load, name).watch(f"kafka-ask-{number}")
 
 
 @dataclass
 class _ProducerLoop:
     plan: KafkaClients
-    load: Load
+    load: LoadContext
     name: str
     number: int = 0
 
@@ -88,7 +88,7 @@ class _ProducerLoop:
         key = b"%s %d" % (self.name.encode(), self.number % self.plan.keys)
         partition = load.partition_of(key)
         value = recorder.new_value()
-        op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
+        op = recorder.record_invocation("send", client=name, partition=load.partition_name(partition), values=[value])
         try:
             producer.produce(
                 load.topic,
@@ -116,7 +116,7 @@ class _Member:
     """A member that repeatedly joins, reads, commits and leaves. After the load ends, it stays in the group."""
 
     plan: KafkaClients
-    load: Load
+    load: LoadContext
     group: str
     name: str
     rng: random.Random
@@ -159,7 +159,7 @@ class _Member:
                 while count < AT_ONCE and (message := consumer.poll(0)) is not None:
                     count += 1
                     self._record_message(message)
-                self._write_read()
+                self._record_consumed_ranges()
                 self._commit(consumer)
                 await asyncio.sleep(0 if count else TICK_S)
         finally:
@@ -178,7 +178,7 @@ class _Member:
 
         ``close`` also calls this, when nothing is left to record.
         """
-        self._write_read()
+        self._record_consumed_ranges()
         self.read.clear()
         self.committed.clear()
 
@@ -190,7 +190,7 @@ class _Member:
             runs.append((partition, offset, []))
         runs[-1][2].append(decode(message.value()))
 
-    def _write_read(self) -> None:
+    def _record_consumed_ranges(self) -> None:
         """Add the consumed records to the history, with one line per range of consecutive offsets."""
         recorder = self.load.recorder
         for partition, offset, values in self.runs:
@@ -222,7 +222,7 @@ class _Member:
         if self.op is not None or not self.read or self.read == self.committed:
             return
         offsets = dict(self.read)
-        self.op = op = load.recorder.invoke(
+        self.op = op = load.recorder.record_invocation(
             "commit",
             group=self.group,
             member=self.name,

@@ -18,7 +18,7 @@ from typing import Any
 
 from raftmq.client.queue_admin import QueueSettings
 from raftmq.testing.chaos.experiment import KafkaClients
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, LoadContext, decode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 LEASE_MS = 5_000
@@ -38,13 +38,16 @@ def group_name(number: int) -> str:
     return f"kafka-workers-{number + 1}"
 
 
-def start(plan: KafkaClients, load: Load, number: int, seed: int) -> None:
+def start(plan: KafkaClients, load: LoadContext, number: int, seed: int) -> None:
     if plan.share_members:
-        load.start_working(f"kafka-share-{number}", _work(plan, WatchedQueue(load, group_name(number)), number, seed))
+        load.start_worker_task(
+            f"kafka-share-{number}",
+            _create_queue_and_run_members(plan, WatchedQueue(load, group_name(number)), number, seed),
+        )
 
 
-async def _work(plan: KafkaClients, queue: WatchedQueue, number: int, seed: int) -> None:
-    await queue.make(QueueSettings(lease_ms=LEASE_MS, attempts_max=0, expiry_is_failure=False), attempts_repeat=True)
+async def _create_queue_and_run_members(plan: KafkaClients, queue: WatchedQueue, number: int, seed: int) -> None:
+    await queue.create(QueueSettings(lease_ms=LEASE_MS, attempts_max=0, expiry_is_failure=False), attempts_repeat=True)
     arrivals = Counter[tuple[int, int, int]]()
     async with asyncio.TaskGroup() as members:
         for i in range(plan.share_members):
@@ -58,7 +61,7 @@ class _Member:
     """A member that repeatedly joins, works and leaves. After the load ends, it stays and accepts every record."""
 
     plan: KafkaClients
-    load: Load
+    load: LoadContext
     group: str
     name: str
     rng: random.Random
@@ -101,7 +104,7 @@ class _Member:
         ends = loop.time() + life_s
         while True:
             messages = [message for message in await call(consumer.poll, POLL_S) if message.error() is None]
-            deliveries = [self._deliver(message) for message in messages]
+            deliveries = [self._record_delivery(message) for message in messages]
             # It prefers to leave with records in hand. One that has met a release without share groups never gets any.
             if loop.time() >= ends + (0 if messages else life_s) and not load.stopping.is_set():
                 return
@@ -110,7 +113,7 @@ class _Member:
                 (verdict,) = (
                     ["ack"] if load.stopping.is_set() else self.rng.choices(*zip(*VERDICTS.items(), strict=True))
                 )
-                ops.append((message.partition(), recorder.invoke("verdict", **about, verdict=verdict)))
+                ops.append((message.partition(), recorder.record_invocation("verdict", **about, verdict=verdict)))
                 consumer.acknowledge(message, types[verdict])
             confirmed: set[int] = set()
             try:
@@ -120,7 +123,7 @@ class _Member:
                 for partition, op in ops:
                     recorder.settle("verdict", op, "ok" if partition in confirmed else "info")
 
-    def _deliver(self, message: Any) -> dict[str, object]:
+    def _record_delivery(self, message: Any) -> dict[str, object]:
         """Record a delivery, and return the fields that identify it in the history."""
         recorder = self.load.recorder
         attempt = message.delivery_count()

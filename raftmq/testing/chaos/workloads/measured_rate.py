@@ -33,7 +33,7 @@ class MeasuredRate:
         return min(1.0, self.multiple) * (self.capacity or 0.0)
 
     @property
-    def waits_for_slowest(self) -> bool:
+    def waits_for_slowest_partition(self) -> bool:
         """Whether a full partition holds up the others, which it does while measuring for a load below the capacity.
 
         That load is spread by key. A fraction of what all partitions carry at their own pace can overload the slowest.

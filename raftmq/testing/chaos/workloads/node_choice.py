@@ -17,17 +17,17 @@ class NodeChoice(Generic[AddressT]):
 
     def __init__(self, addresses: Sequence[AddressT], position: int, clients: int) -> None:
         self._addresses = addresses
-        self._clients = clients
-        self._first = position
-        self._moves = 0
+        self._client_count = clients
+        self._starting_node_index = position
+        self._failover_count = 0
 
     @property
     def address(self) -> AddressT:
-        return self._addresses[(self._first + self._moves) % len(self._addresses)]
+        return self._addresses[(self._starting_node_index + self._failover_count) % len(self._addresses)]
 
-    def move_on(self) -> None:
-        self._moves += 1
+    def move_to_next_node(self) -> None:
+        self._failover_count += 1
 
-    def begin_next_stay(self) -> None:
-        self._first += self._clients
-        self._moves = 0
+    def rotate_starting_node(self) -> None:
+        self._starting_node_index += self._client_count
+        self._failover_count = 0

@@ -26,7 +26,7 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import AskLatest, Churn, Produce, Zombie
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode, outcome_name
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, LoadContext, decode, encode, outcome_name
 from raftmq.testing.clients.outcomes import reason_of
 from raftmq.testing.clients.producer import track_send
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
@@ -40,7 +40,7 @@ IN_FLIGHT_MAX = 64
 @dataclass
 class ProducerLoop:
     plan: Produce
-    load: Load
+    load: LoadContext
     name: str
     number: int = 0
     """The number of the last record or batch."""
@@ -65,9 +65,9 @@ class ProducerLoop:
         if isinstance(self.plan.rate, int):
             return self.load.batches_due(self.plan.rate / self.plan.producers, self.plan.batch)
         assert self.load.measured_rate is not None
-        return self._batches_at(self.load.measured_rate)
+        return self._batches_due_at_measured_rate(self.load.measured_rate)
 
-    async def _batches_at(self, pace: MeasuredRate) -> AsyncIterator[int]:
+    async def _batches_due_at_measured_rate(self, pace: MeasuredRate) -> AsyncIterator[int]:
         loop = asyncio.get_running_loop()
         batch = self.plan.batch
         last = loop.time()
@@ -98,7 +98,7 @@ class ProducerLoop:
         key = b"%s %d" % (self.name.encode(), (self.number + 1) % plan.keys)
         partition = load.partition_of(key)
         if pace is not None and self.in_flight[partition] >= pace.window(plan.batch):
-            if pace.waits_for_slowest:
+            if pace.waits_for_slowest_partition:
                 return False
             self.number += 1
             return True
@@ -109,7 +109,9 @@ class ProducerLoop:
         if plan.deliver_after_ms:
             due = {"due": recorder.now_us + plan.deliver_after_ms * 1000}
             at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # round up, so that it is not before `due`
-        op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=values, **due)
+        op = recorder.record_invocation(
+            "send", client=name, partition=load.partition_name(partition), values=values, **due
+        )
         callbacks = partial(self._record_success, op, partition), partial(self._record_failure, op, partition)
         self.in_flight[partition] += 1
         if plan.batch == 1:
@@ -150,7 +152,7 @@ UNAVAILABLE_TIMEOUT_MS = 20_000
 LATEST_TIMEOUT_MS = 5_000
 
 
-async def consume(load: Load, name: str) -> None:
+async def consume(load: LoadContext, name: str) -> None:
     """Consume in consecutive sessions, each of which continues where the previous one ended."""
     positions = load.positions[name] = dict.fromkeys(range(load.partitions), 0)
     session = 0
@@ -173,21 +175,23 @@ async def consume(load: Load, name: str) -> None:
                 await load.record_client_death(name, error)
 
 
-def record(load: Load, f: str, batch: ConsumedBatch, **fields: object) -> None:
+def record(load: LoadContext, f: str, batch: ConsumedBatch, **fields: object) -> None:
     """Record a batch that was read, with one line per run of consecutive offsets."""
     load.recorder.counts[f"{f} ok"] += len(batch.records)
     stretch: list[int] = []
     first = batch.records[0].offset
     for record in batch.records:
         if record.offset != first + len(stretch):
-            _write(load, f, batch, first, stretch, fields)
+            _record_consumed_batch(load, f, batch, first, stretch, fields)
             first = record.offset
             stretch = []
         stretch.append(decode(record.value))
-    _write(load, f, batch, first, stretch, fields)
+    _record_consumed_batch(load, f, batch, first, stretch, fields)
 
 
-def _write(load: Load, f: str, batch: ConsumedBatch, offset: int, values: list[int], fields: dict[str, object]) -> None:
+def _record_consumed_batch(
+    load: LoadContext, f: str, batch: ConsumedBatch, offset: int, values: list[int], fields: dict[str, object]
+) -> None:
     load.recorder.write(
         f,
         **fields,
@@ -198,7 +202,7 @@ def _write(load: Load, f: str, batch: ConsumedBatch, offset: int, values: list[i
     )
 
 
-async def ask_latest(plan: AskLatest, load: Load) -> None:
+async def poll_latest_offsets(plan: AskLatest, load: LoadContext) -> None:
     async with load.client() as client:
         while await load.pause(plan.every_ms / 1000):
             with suppress(RaftmqError), load.operation("latest") as answer:
@@ -218,8 +222,8 @@ GIVES_UP_AFTER = 20
 """The number of consecutive rejections after which a fenced owner stops."""
 
 
-class Succession:
-    def __init__(self, plan: Zombie, load: Load, name: str) -> None:
+class ProducerTakeoverLoop:
+    def __init__(self, plan: Zombie, load: LoadContext, name: str) -> None:
         self._plan = plan
         self._load = load
         self._name = name
@@ -230,7 +234,7 @@ class Succession:
                 for address in load.bootstrap.split(",")
             )
         ]
-        self._turn = 0
+        self._stub_index = 0
 
     async def run(self) -> None:
         """Keep starting producers that take over the same producer id, each fencing the previous one, until the load
@@ -240,7 +244,7 @@ class Succession:
         producer = epoch = 0
         while not self._load.stopping.is_set():
             try:
-                answer = await self._init(producer, epoch)
+                answer = await self._init_producer(producer, epoch)
             except RaftmqError:
                 await self._load.pause(BACK_OFF_S)
                 continue
@@ -262,8 +266,10 @@ class Succession:
             value = load.recorder.new_value()
             record = types_pb2.Record(value=encode(value, 0))
             batch = make_batch([record], producer_id=producer, producer_epoch=epoch, first_sequence=sequence)
-            op = load.recorder.invoke("send", client=name, partition=load.partition_name(PARTITION), values=[value])
-            outcome = await self._settle(op, batch)
+            op = load.recorder.record_invocation(
+                "send", client=name, partition=load.partition_name(PARTITION), values=[value]
+            )
+            outcome = await self._produce_with_retries(op, batch)
             if outcome == "ok":
                 sequence = sequence + 1
                 rejections = 0
@@ -272,7 +278,7 @@ class Succession:
             else:
                 rejections += 1
 
-    async def _settle(self, op: int, batch: types_pb2.RecordBatch) -> str:
+    async def _produce_with_retries(self, op: int, batch: types_pb2.RecordBatch) -> str:
         load = self._load
         doubtful = False
         while True:
@@ -293,18 +299,18 @@ class Succession:
             )
             return "ok"
 
-    async def _init(self, producer: int, epoch: int) -> broker_pb2.InitProducerResponse:
+    async def _init_producer(self, producer: int, epoch: int) -> broker_pb2.InitProducerResponse:
         request = broker_pb2.InitProducerRequest(producer_id=producer, producer_epoch=epoch)
-        return await _await_call(self._next().InitProducer(request, timeout=CALL_TIMEOUT_S))
+        return await _await_call(self._next_stub().InitProducer(request, timeout=CALL_TIMEOUT_S))
 
     async def _produce(self, batch: types_pb2.RecordBatch) -> broker_pb2.ProduceResponse:
         request = broker_pb2.ProduceRequest(topic=self._load.topic, partition=PARTITION, batch=batch)
-        return await _await_call(self._next().Produce(request, timeout=CALL_TIMEOUT_S))
+        return await _await_call(self._next_stub().Produce(request, timeout=CALL_TIMEOUT_S))
 
-    def _next(self) -> broker_pb2_grpc.BrokerAsyncStub:
+    def _next_stub(self) -> broker_pb2_grpc.BrokerAsyncStub:
         """Return a stub for the next node in turn. Any node accepts any call."""
-        self._turn += 1
-        return self._stubs[self._turn % len(self._stubs)]
+        self._stub_index += 1
+        return self._stubs[self._stub_index % len(self._stubs)]
 
 
 async def _await_call(call: Awaitable[T]) -> T:
@@ -323,7 +329,7 @@ CALL_TIMEOUT_MS = 5_000
 ERA_US = 6_000_000
 
 
-async def churn(plan: Churn, load: Load, rng: random.Random) -> None:
+async def churn(plan: Churn, load: LoadContext, rng: random.Random) -> None:
     async with load.client() as client:
         while await load.pause(plan.every_ms / 1000 * rng.uniform(0.5, 1.5)):
             action = rng.choice(("create", "delete", "list", "list"))
@@ -331,10 +337,10 @@ async def churn(plan: Churn, load: Load, rng: random.Random) -> None:
             era = load.recorder.now_us // ERA_US
             topic = "" if action == "list" else f"churn-{era}-{rng.randrange(plan.names)}"
             with suppress(RaftmqError), load.operation("topic", action=action, topic=topic) as answer:
-                answer["topics"] = await _call(client, action, topic)
+                answer["topics"] = await _run_topic_action(client, action, topic)
 
 
-async def _call(client: Client, action: str, topic: str) -> dict[str, int]:
+async def _run_topic_action(client: Client, action: str, topic: str) -> dict[str, int]:
     """Create, delete or list topics, as `action` says, and return the topic ids in the response by name."""
     if action == "create":
         made = await client.admin.create_topic(topic, partitions=1, timeout_ms=CALL_TIMEOUT_MS)

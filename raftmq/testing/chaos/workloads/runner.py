@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos.workloads.shared_state import Load, lag_of
+from raftmq.testing.chaos.workloads.shared_state import LoadContext, lag_of
 from raftmq.testing.chaos.workloads.transactions import GIVEN_UP
 
 DRAIN_SECONDS = 90.0
@@ -31,19 +31,19 @@ class WorkloadRunner:
     second, unless the load has a measured rate.
     """
 
-    def __init__(self, load: Load, name: str = "", process: int = 0, rate: float = 0.0) -> None:
+    def __init__(self, load: LoadContext, name: str = "", process: int = 0, rate: float = 0.0) -> None:
         self._load = load
-        self._identity = {"workload": name, "process": process}
+        self._identity_fields = {"workload": name, "process": process}
         self._rate = rate
-        self._sampling: list[asyncio.Task[None]] = []
+        self._sampling_tasks: list[asyncio.Task[None]] = []
         self._client: Client | None = None
-        self._closing = AsyncExitStack()
+        self._exit_stack = AsyncExitStack()
 
-    async def start(self, start_clients: Callable[[Load], None]) -> None:
+    async def start(self, start_clients: Callable[[LoadContext], None]) -> None:
         start_clients(self._load)
         if self._rate or self._load.measured_rate:
-            self._sample(0.0)
-            self._sampling = [asyncio.create_task(self._keep_sampling())]
+            self._record_rate_sample(0.0)
+            self._sampling_tasks = [asyncio.create_task(self._keep_sampling())]
 
     async def measure(self, seconds: float = MEASURE_S) -> float:
         """Measure the capacity if the rate depends on it, and return it in records per second, or else 0."""
@@ -56,8 +56,10 @@ class WorkloadRunner:
         for _ in range(REPEATS_MAX):
             if rate < earlier / 2:  # the clients may still be recovering from the last fault
                 rate, cpu_share = max((rate, cpu_share), await self._measure_once(seconds))
-        self._sample(0.0)
-        self._load.recorder.write("capacity", **self._identity, rate=rate, multiple=pace.multiple, cpu_share=cpu_share)
+        self._record_rate_sample(0.0)
+        self._load.recorder.write(
+            "capacity", **self._identity_fields, rate=rate, multiple=pace.multiple, cpu_share=cpu_share
+        )
         pace.capacity = rate
         return rate
 
@@ -68,12 +70,12 @@ class WorkloadRunner:
         """End the load, wait for the outcomes of its operations, and return the tasks that did not finish in time."""
         load = self._load
         load.stopping.set()
-        await _end_all(self._sampling)
-        if self._sampling:
-            self._sample(self._planned_rate)
+        await _cancel_tasks(self._sampling_tasks)
+        if self._sampling_tasks:
+            self._record_rate_sample(self._planned_rate)
         stuck = (await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS))[1] if load.tasks else ()
-        if self._sampling:
-            self._sample(0.0)
+        if self._sampling_tasks:
+            self._record_rate_sample(0.0)
         return [task.get_name() for task in stuck]
 
     async def backlog(self) -> float:
@@ -84,7 +86,7 @@ class WorkloadRunner:
             return math.inf
 
     async def stop_workers(self) -> None:
-        await _end_all(self._load.working)
+        await _cancel_tasks(self._load.working)
 
     async def lag(self) -> float:
         """Return the records that consumers have yet to receive. It is infinite if no node has answered."""
@@ -95,7 +97,7 @@ class WorkloadRunner:
             return math.inf
 
     async def stop_consumers(self) -> None:
-        await _end_all([*self._load.tasks, *self._load.endless])
+        await _cancel_tasks([*self._load.tasks, *self._load.endless])
 
     async def read_final_state(self) -> str:
         """Record the final state of the queues, groups and compacted topics. Return why that failed, or ""."""
@@ -110,11 +112,11 @@ class WorkloadRunner:
         """Cancel the clients, which have already finished unless the run was aborted."""
         load = self._load
         load.stopping.set()
-        tasks = *self._sampling, *load.tasks, *load.working, *load.endless
+        tasks = *self._sampling_tasks, *load.tasks, *load.working, *load.endless
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._closing.aclose()
+        await self._exit_stack.aclose()
 
     async def _measure_once(self, planned_s: float) -> tuple[float, float]:
         """Return the acknowledged records per second, and the share of a core that the event loop used."""
@@ -127,29 +129,29 @@ class WorkloadRunner:
 
     async def _connected_client(self) -> Client:
         if self._client is None:
-            self._client = await self._closing.enter_async_context(self._load.client())
+            self._client = await self._exit_stack.enter_async_context(self._load.client())
         return self._client
 
     async def _keep_sampling(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_EVERY_S)
-            self._sample(self._planned_rate)
+            self._record_rate_sample(self._planned_rate)
 
     @property
     def _planned_rate(self) -> float:
         return self._rate if self._load.measured_rate is None else self._load.measured_rate.expected_rate
 
-    def _sample(self, planned: float) -> None:
+    def _record_rate_sample(self, planned: float) -> None:
         recorder = self._load.recorder
         unsuccessful = self._count("fail") + self._count("info") - recorder.errors[GIVEN_UP]
         counts = {"acknowledged": self._count("ok"), "unsuccessful": unsuccessful}
-        recorder.write("rate", **self._identity, planned=planned, **counts)
+        recorder.write("rate", **self._identity_fields, planned=planned, **counts)
 
     def _count(self, outcome: str) -> int:
         return sum(self._load.recorder.counts[f"{kind} {outcome}"] for kind in _SENDS)
 
 
-async def _end_all(tasks: Sequence[asyncio.Task[None]]) -> None:
+async def _cancel_tasks(tasks: Sequence[asyncio.Task[None]]) -> None:
     """Cancel the tasks that are still running, and re-raise any exception that is not a raftmq error."""
     for task in tasks:
         task.cancel()

@@ -24,7 +24,7 @@ TICK_S = 0.02
 
 
 @dataclass
-class Load:
+class LoadContext:
     """The addresses, history recorder and tasks that the clients of one process share.
 
     ``stopping`` is set when the load ends.
@@ -73,11 +73,11 @@ class Load:
         """Start a task that finishes once ``stopping`` is set and all its operations have an outcome."""
         self.tasks.append(asyncio.create_task(work, name=name))
 
-    def start_endless(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+    def start_background_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Start a task that is cancelled when all other tasks have ended."""
         self.endless.append(asyncio.create_task(work, name=name))
 
-    def start_working(self, name: str, work: Coroutine[Any, Any, None]) -> None:
+    def start_worker_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Start a worker task that is cancelled once all queue and consumer group backlogs are empty.
 
         Consumers keep running afterwards, so that they read what the worker published.
@@ -105,7 +105,7 @@ class Load:
         The block puts the response into the yielded dictionary, where an ``error`` key means that the outcome is
         unknown.
         """
-        op = self.recorder.invoke(f, **fields)
+        op = self.recorder.record_invocation(f, **fields)
         answer: dict[str, Any] = {}
         try:
             yield answer

@@ -20,10 +20,10 @@ from importlib.util import find_spec
 from typing import Any
 
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
-from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, first_settings
+from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, default_queue_settings
 from raftmq.testing.chaos.experiment import SqsClients
 from raftmq.testing.chaos.workloads.node_choice import NodeChoice
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, LoadContext, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 BATCH_MAX = 10
@@ -68,20 +68,24 @@ def _client(endpoint: str, timeout_s: int) -> Any:
     return boto3.client("sqs", "us-east-1", endpoint_url=endpoint, config=config, **keys)
 
 
-def start(plan: SqsClients, load: Load, number: int, seed: int) -> None:
+def start(plan: SqsClients, load: LoadContext, number: int, seed: int) -> None:
     is_made = asyncio.Event()
     queue = WatchedQueue(load, GROUP)
     for i in range(plan.senders):
         node = NodeChoice(load.sqs_endpoints, i, plan.senders)
         sender = _Sender(plan, load, f"sender-{number + 1}.{i + 1}", node, random.Random(f"{seed}/{number}/s{i}"))
         load.start(f"sqs-send-{number}-{i}", sender.run(is_made))
-    load.start_working(f"sqs-work-{number}", _work(plan, queue, is_made, number, seed))
+    load.start_worker_task(f"sqs-work-{number}", _create_queue_and_run_workers(plan, queue, is_made, number, seed))
 
 
-async def _work(plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, number: int, seed: int) -> None:
+async def _create_queue_and_run_workers(
+    plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, number: int, seed: int
+) -> None:
     # Create the queue as CreateQueue does for an existing topic. SQS does not report failures, so none are counted.
-    settings = first_settings(is_fifo=plan.fifo, is_own=False)
-    await queue.make(replace(settings, lease_ms=1000 * plan.visibility_s, expiry_is_failure=False), key_runs=plan.fifo)
+    settings = default_queue_settings(is_fifo=plan.fifo, is_own=False)
+    await queue.create(
+        replace(settings, lease_ms=1000 * plan.visibility_s, expiry_is_failure=False), key_runs=plan.fifo
+    )
     is_made.set()
     async with asyncio.TaskGroup() as workers:
         for i in range(plan.workers):
@@ -95,9 +99,9 @@ class _Failed(Exception):
 
 
 @dataclass
-class _Program:
+class _SqsClient:
     plan: SqsClients
-    load: Load
+    load: LoadContext
     name: str
     node: NodeChoice[str]
     rng: random.Random
@@ -115,15 +119,15 @@ class _Program:
             with self.load.attempt(self.name):
                 response = await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
         except (BotoCoreError, ClientError) as error:
-            self.node.move_on()
+            self.node.move_to_next_node()
             raise _Failed(type(error).__name__) from error
         if time.monotonic() > self.stay_began + self.plan.life_ms / 1000:
             self.stay_began = time.monotonic()
-            self.node.begin_next_stay()
+            self.node.rotate_starting_node()
         return response
 
 
-class _Sender(_Program):
+class _Sender(_SqsClient):
     """A client that sends messages through SQS.
 
     For a FIFO queue, it retries a batch with the same deduplication ids until it succeeds or the load ends.
@@ -141,9 +145,9 @@ class _Sender(_Program):
 
     async def _send(self, values: list[int]) -> None:
         recorder = self.load.recorder
-        entries = list(map(self._entry, values))
-        op = recorder.invoke("send", client=self.name, partition=self.load.partition_name(0), values=values)
-        while not (is_sent := await self._attempt(entries)):
+        entries = list(map(self._build_batch_entry, values))
+        op = recorder.record_invocation("send", client=self.name, partition=self.load.partition_name(0), values=values)
+        while not (is_sent := await self._try_send_batch(entries)):
             if not (await self.load.pause(BACK_OFF_S) and self.plan.fifo):
                 break
         if not is_sent:
@@ -151,10 +155,10 @@ class _Sender(_Program):
             return
         recorder.settle("send", op, "ok", offset=-1)
         if self.plan.fifo and self.rng.random() < REPEATED:
-            self.node.move_on()
-            await self._attempt([entry | {"MessageBody": "came second"} for entry in entries])
+            self.node.move_to_next_node()
+            await self._try_send_batch([entry | {"MessageBody": "came second"} for entry in entries])
 
-    def _entry(self, value: int) -> dict[str, str]:
+    def _build_batch_entry(self, value: int) -> dict[str, str]:
         entry = {"Id": str(value), "MessageBody": encode(value, self.plan.value_bytes).decode()}
         if self.plan.fifo:
             entry |= {
@@ -163,7 +167,7 @@ class _Sender(_Program):
             }
         return entry
 
-    async def _attempt(self, entries: list[dict[str, str]]) -> bool:
+    async def _try_send_batch(self, entries: list[dict[str, str]]) -> bool:
         try:
             return not (await self._send_request("send_message_batch", Entries=entries)).get("Failed")
         except _Failed:
@@ -180,7 +184,7 @@ class _Message:
     """The time until which the message is certainly invisible, in the recorder's microseconds."""
 
 
-class _Worker(_Program):
+class _Worker(_SqsClient):
     """A worker that processes the messages of a response in order.
 
     In a FIFO queue, it abandons the rest of a response if it cannot delete a message. After the load ends, it deletes
@@ -190,7 +194,7 @@ class _Worker(_Program):
     async def run(self) -> None:
         while True:
             try:
-                await self._work(await self._receive())
+                await self._process_messages(await self._receive())
             except _Failed as error:
                 self.load.recorder.write("died", client=self.name, error="REQUEST_FAILED", message=str(error))
                 await asyncio.sleep(BACK_OFF_S)
@@ -216,7 +220,7 @@ class _Worker(_Program):
             messages.append(_Message(handle, about, details, until))
         return messages
 
-    async def _work(self, messages: Sequence[_Message]) -> None:
+    async def _process_messages(self, messages: Sequence[_Message]) -> None:
         """Process the messages. Those that finish immediately are deleted in one batch."""
         done: list[tuple[_Message, int]] = []
         words = list(WORDS)
@@ -232,7 +236,7 @@ class _Worker(_Program):
             else:
                 goes_on = False
             if self.plan.fifo and not goes_on:
-                await self._give_up(messages[position + 1 :])
+                await self._release_messages(messages[position + 1 :])
                 break
         await self._delete(done)
 
@@ -256,16 +260,16 @@ class _Worker(_Program):
         seconds, work_s = {"longer": (3 * visibility_s, 1.2 * visibility_s), "shorter": (1, 1.2), "at once": (0, 0)}[
             word
         ]
-        await self._change(message, seconds)
+        await self._change_visibility(message, seconds)
         await self.load.pause(work_s)
         return bool(seconds) and await self._delete([self._begin_ack(message)])
 
-    async def _change(self, message: _Message, seconds: int) -> None:
+    async def _change_visibility(self, message: _Message, seconds: int) -> None:
         recorder = self.load.recorder
         alone = 1_000_000 * seconds
         until = recorder.now_us + alone
         message.until = min(message.until, until)
-        op = recorder.invoke("verdict", **message.about, verdict="extend", alone=alone)
+        op = recorder.record_invocation("verdict", **message.about, verdict="extend", alone=alone)
         try:
             await self._send_request(
                 "change_message_visibility", ReceiptHandle=message.handle, VisibilityTimeout=seconds
@@ -277,7 +281,7 @@ class _Worker(_Program):
             recorder.settle("verdict", op, "ok", t=now, left=max(0, until - now))
 
     def _begin_ack(self, message: _Message) -> tuple[_Message, int]:
-        return message, self.load.recorder.invoke("verdict", **message.about, verdict="ack")
+        return message, self.load.recorder.record_invocation("verdict", **message.about, verdict="ack")
 
     async def _delete(self, done: list[tuple[_Message, int]]) -> bool:
         """Delete the messages in `done`, clear the list, and return whether the node reported success for all of them.
@@ -299,7 +303,7 @@ class _Worker(_Program):
                 recorder.settle("verdict", op, "ok" if is_sure else "info")
         return len(deleted) == len(taken)
 
-    async def _give_up(self, unseen: Sequence[_Message]) -> None:
+    async def _release_messages(self, unseen: Sequence[_Message]) -> None:
         entries = [
             {"Id": str(at), "ReceiptHandle": message.handle, "VisibilityTimeout": 0}
             for at, message in enumerate(unseen)

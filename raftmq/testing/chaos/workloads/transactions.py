@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from raftmq.client import Client, RecordReceipt, Transaction
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import Transactions
-from raftmq.testing.chaos.workloads.shared_state import Load, encode, outcome_name
+from raftmq.testing.chaos.workloads.shared_state import LoadContext, encode, outcome_name
 from raftmq.testing.clients.outcomes import reason_of
 from raftmq.testing.clients.producer import Abort
 
@@ -40,7 +40,7 @@ class SentRecord:
 @dataclass
 class TransactionLoop:
     plan: Transactions
-    load: Load
+    load: LoadContext
     name: str
     """The producer's name, which is also its transactional id."""
     rng: random.Random
@@ -55,11 +55,11 @@ class TransactionLoop:
                         for _ in range(count):
                             if self.load.stopping.is_set():
                                 break
-                            await self._work(client, name)
+                            await self._run_transaction(client, name)
             except RaftmqError as error:
                 await self.load.record_client_death(name, error)
 
-    async def _work(self, client: Client, name: str) -> None:
+    async def _run_transaction(self, client: Client, name: str) -> None:
         """Run one transaction. Raises the errors that are fatal to the producer."""
         self.number += 1
         sent: list[SentRecord] = []
@@ -80,17 +80,19 @@ class TransactionLoop:
             if isinstance(error, FencedProducer):
                 raise
         finally:
-            self._settle(sent, outcome, reason)
+            self._record_outcome(sent, outcome, reason)
 
     async def _send(self, transaction: Transaction, name: str, sent: list[SentRecord]) -> None:
         load = self.load
         value = self.load.recorder.new_value()
         partition = self.rng.randrange(load.partitions)
-        op = load.recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
+        op = load.recorder.record_invocation(
+            "send", client=name, partition=load.partition_name(partition), values=[value]
+        )
         sent.append(SentRecord(op, value, asyncio.get_running_loop().create_future()))
         sent[-1].receipt = await transaction.send(load.topic, encode(value, self.plan.value_bytes), partition=partition)
 
-    def _settle(self, sent: list[SentRecord], outcome: str, reason: str) -> None:
+    def _record_outcome(self, sent: list[SentRecord], outcome: str, reason: str) -> None:
         """Record the outcome of the transaction, which is also that of its records."""
         recorder = self.load.recorder
         load = self.load

@@ -19,7 +19,7 @@ from raftmq.client.queue_admin import QueueSettings
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.chaos.experiment import WorkQueue
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, LoadContext, decode, encode
 from raftmq.testing.clients.queue_worker import Action, ErraticWorker, Kind, Timing
 
 UNAVAILABLE_TIMEOUT_MS = 20_000
@@ -43,23 +43,26 @@ RESULT = ("result", b"")
 STATES = ("ready", "leased", "delayed", "parked")
 
 
-def start(plan: WorkQueue, load: Load, number: int, seed: int) -> None:
-    load.start_working(f"work-queue-{number}", _work(plan, WatchedQueue(load, _group_name(number)), number, seed))
+def start(plan: WorkQueue, load: LoadContext, number: int, seed: int) -> None:
+    load.start_worker_task(
+        f"work-queue-{number}",
+        _create_queue_and_run_workers(plan, WatchedQueue(load, _group_name(number)), number, seed),
+    )
 
 
-def worker(plan: WorkQueue, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+def worker(plan: WorkQueue, load: LoadContext, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
     """Return the coroutine that runs the worker with index `position` until it is cancelled."""
-    kind = _kinds(plan)[position]
+    kind = _worker_kinds(plan)[position]
     rng = random.Random(f"{seed}/{number}/{position}")
     return _Worker(plan, load, _group_name(number), names(plan, number)[position], kind, rng).run()
 
 
 def names(plan: WorkQueue, number: int) -> list[str]:
     """Return the names of all workers, in order of position."""
-    return [f"{kind}-{number + 1}.{position + 1}" for position, kind in enumerate(_kinds(plan))]
+    return [f"{kind}-{number + 1}.{position + 1}" for position, kind in enumerate(_worker_kinds(plan))]
 
 
-def _kinds(plan: WorkQueue) -> list[str]:
+def _worker_kinds(plan: WorkQueue) -> list[str]:
     return ["worker"] * plan.workers + ["late"] * plan.late + ["deserter"] * plan.deserters
 
 
@@ -67,7 +70,7 @@ def _group_name(number: int) -> str:
     return f"workers-{number + 1}"
 
 
-async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) -> None:
+async def _create_queue_and_run_workers(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) -> None:
     load = queue.load
     settings = QueueSettings(
         ordered_by_key=plan.ordered,
@@ -77,7 +80,7 @@ async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) ->
         backoff_max_ms=BACKOFF_MAX_MS,
         late_acks=plan.late_acks,
     )
-    await queue.make(settings, key_runs=plan.key_run_max > 1)
+    await queue.create(settings, key_runs=plan.key_run_max > 1)
     async with asyncio.TaskGroup() as workers:
         for position, name in enumerate(names(plan, number)):
             if plan.processes:
@@ -90,13 +93,13 @@ class WatchedQueue:
     """A work queue (queue group) on the workload topic. The run waits until it is drained, then records what is
     left."""
 
-    def __init__(self, load: Load, name: str) -> None:
+    def __init__(self, load: LoadContext, name: str) -> None:
         self.load = load
         self.name = name
         load.backlogs.append(self.backlog)
-        load.last_readings.append(self.read_out)
+        load.last_readings.append(self.record_final_state)
 
-    async def make(
+    async def create(
         self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False, attempts_repeat: bool = False
     ) -> None:
         """Create the work queue.
@@ -129,18 +132,18 @@ class WatchedQueue:
         _, counts = await client.queues.describe_group(self.load.topic, self.name)
         return sum(partition.backlog - partition.parked for partition in counts)
 
-    async def read_out(self, client: Client) -> None:
+    async def record_final_state(self, client: Client) -> None:
         """Record the remaining messages and the queue's counts. Raises RaftmqError if a request fails."""
         load = self.load
         _, counts = await client.queues.describe_group(load.topic, self.name, timeout_ms=READ_TIMEOUT_MS)
         for bounds in counts:
             partition = load.partition_name(bounds.partition)
             for state in STATES:
-                await self._read_state(client, bounds.partition, state)
+                await self._record_messages_in_state(client, bounds.partition, state)
             numbers = {name: getattr(bounds, name) for name in bounds.__slots__ if name != "partition"}
             load.recorder.write("queue-counts", queue=self.name, partition=partition, **numbers)
 
-    async def _read_state(self, client: Client, partition: int, state: str) -> None:
+    async def _record_messages_in_state(self, client: Client, partition: int, state: str) -> None:
         load = self.load
         offset = 0
         while True:
@@ -172,7 +175,9 @@ class WatchedQueue:
 class _Worker(ErraticWorker):
     """One worker with its own client. After the load ends, every kind of worker behaves like an ordinary one."""
 
-    def __init__(self, plan: WorkQueue, load: Load, group: str, name: str, kind: str, rng: random.Random) -> None:
+    def __init__(
+        self, plan: WorkQueue, load: LoadContext, group: str, name: str, kind: str, rng: random.Random
+    ) -> None:
         super().__init__(rng, plan.lease_ms, TIMING)
         self.plan = plan
         self.load = load
@@ -202,21 +207,21 @@ class _Worker(ErraticWorker):
 
     async def _consume_messages(self, worker: QueueWorker) -> None:
         async for message in worker:
-            self._note(message)
+            self._record_delivery(message)
             if self.load.stopping.is_set():
-                await self.act(message, "ack")
+                await self.perform_action(message, "ack")
             elif self.kind == "late":
-                await self.act(message, "late")
+                await self.perform_action(message, "late")
             elif self.kind == "deserter":
-                await self.act(message, "forget")
+                await self.perform_action(message, "forget")
                 await self.sleep(REST_S)
             else:
-                await self.act(message, self.choose(OWN_LEASE_ACTIONS if self.plan.own_leases else ACTIONS))
+                await self.perform_action(message, self.choose(OWN_LEASE_ACTIONS if self.plan.own_leases else ACTIONS))
 
     async def sleep(self, seconds: float) -> None:
         await self.load.pause(seconds)
 
-    def _note(self, message: QueueMessage) -> None:
+    def _record_delivery(self, message: QueueMessage) -> None:
         recorder = self.load.recorder
         recorder.counts["deliver ok"] += 1
         # Read the clock first, so that a process that is paused before it reads the remaining time does not
@@ -255,7 +260,7 @@ class _Worker(ErraticWorker):
             if results:
                 await self._ack_and_publish(message, results)
             else:
-                answer["at_end"] = await self._call(message, kind, alone_ms)
+                answer["at_end"] = await self._send_settlement(message, kind, alone_ms)
             if kind == "extend":
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 

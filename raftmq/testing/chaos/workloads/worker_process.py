@@ -7,7 +7,7 @@ import sys
 
 from raftmq.testing.chaos import workloads
 from raftmq.testing.chaos.worker_supervisor import STOP, Task
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import LoadContext
 from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.history.jsonl_recorder import Recorder
 
@@ -19,9 +19,9 @@ async def main() -> None:
     task = Task.model_validate_json(await orders.readline())
     with Recorder.for_worker(task.history, task.began_ns, task.first) as recorder:
         bootstrap = ",".join(f"{HOST}:{port}" for port in task.ports.values())
-        load = Load(bootstrap, task.topic, task.partitions, recorder, ports=task.ports, tls=task.tls)
+        load = LoadContext(bootstrap, task.topic, task.partitions, recorder, ports=task.ports, tls=task.tls)
         work = asyncio.create_task(workloads.worker(task.plan, load, task.number, task.seed, task.position))
-        listening = asyncio.create_task(_listen(orders, load.stopping))
+        listening = asyncio.create_task(_listen_for_stop(orders, load.stopping))
         await asyncio.wait({work, listening}, return_when=asyncio.FIRST_COMPLETED)
         listening.cancel()
         if not work.done():
@@ -31,7 +31,7 @@ async def main() -> None:
             work.result()
 
 
-async def _listen(orders: asyncio.StreamReader, stopping: asyncio.Event) -> None:
+async def _listen_for_stop(orders: asyncio.StreamReader, stopping: asyncio.Event) -> None:
     while line := await orders.readline():
         if line == STOP:
             stopping.set()

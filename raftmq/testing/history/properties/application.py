@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import pairwise
 
-from raftmq.testing.history.history import NEVER, History, ProcessEvent, Progress
+from raftmq.testing.history.history import NEVER, History, ProcessEvent, ProgressSample
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
@@ -18,7 +18,8 @@ def application_runs(history: History) -> Findings:
         findings.examined += event.event == "started"
         if event.event == "crashed":
             findings.add(
-                f"{event.process} exited with status {event.status} at {format_seconds(event.time)}{_output(event)}"
+                f"{event.process} exited with status {event.status} at "
+                f"{format_seconds(event.time)}{_format_output_suffix(event)}"
             )
     return findings
 
@@ -43,7 +44,7 @@ def application_groups(history: History) -> Findings:
     return findings
 
 
-def _final_samples(history: History, findings: Findings, kind: str) -> list[tuple[str, Progress]]:
+def _final_samples(history: History, findings: Findings, kind: str) -> list[tuple[str, ProgressSample]]:
     """Return the last progress sample of each queue or group, and add its messages to ``findings.examined``."""
     final = [(source, samples[-1]) for source, samples in history.progress.items() if source.startswith(kind)]
     for source, last in final:
@@ -63,7 +64,7 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
             if resumed is None:
                 violation = f"{source} made no progress after the fault that ended at {format_seconds(healed)}"
                 judge_time(history, findings, violation, healed, history.end, 0)
-            elif _unexcused_s(history, source, healed, resumed) > bounds.resume_s:
+            elif _undisturbed_seconds(history, source, healed, resumed) > bounds.resume_s:
                 violation = (
                     f"{source} made progress {(resumed - healed) / 1e6:.1f} s after the fault that ended at "
                     f"{format_seconds(healed)}; the limit is {bounds.resume_s:g} s"
@@ -87,7 +88,7 @@ def _has_processed_since(history: History, since: int) -> bool:
     )
 
 
-def _unexcused_s(history: History, source: str, begin: int, end: int) -> float:
+def _undisturbed_seconds(history: History, source: str, begin: int, end: int) -> float:
     """Return the seconds between two times during which no fault was active and no killed consumer blocked `source`."""
     counted = 0
     reached = begin
@@ -119,7 +120,7 @@ def takeover(history: History, source: str) -> str:
     )
 
 
-def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
+def resumed_at(samples: Sequence[ProgressSample], since: int) -> int | None:
     """Return when a queue or consumer group first had no backlog, or advanced, after `since`. None means never.
 
     Progress counts from the first sample after `since`, because anything earlier may have preceded the fault.
@@ -132,7 +133,7 @@ def resumed_at(samples: Sequence[Progress], since: int) -> int | None:
     )
 
 
-def unobserved_s(samples: Sequence[Progress], since: int, until: int) -> float:
+def unobserved_s(samples: Sequence[ProgressSample], since: int, until: int) -> float:
     """Return the longest time without a sample between two times. It may hide when processing resumed."""
     times = [since, *(sample.time for sample in samples if since < sample.time < until), until]
     return max(later - earlier for earlier, later in pairwise(times)) / 1e6
@@ -145,9 +146,9 @@ def application_check(history: History) -> Findings:
         if event.event == "checked":
             findings.examined += 1
             if event.status:
-                findings.add(f"the check exited with status {event.status}{_output(event)}")
+                findings.add(f"the check exited with status {event.status}{_format_output_suffix(event)}")
     return findings
 
 
-def _output(event: ProcessEvent) -> str:
+def _format_output_suffix(event: ProcessEvent) -> str:
     return f": {' | '.join(event.output)}" if event.output else ""

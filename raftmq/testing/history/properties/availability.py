@@ -53,7 +53,7 @@ def availability(history: History, bounds: Bounds) -> Findings:
                 f"expects at least {least:g} s"
             )
             # If the machine stalled, a fault may have begun late, and was shorter then.
-            stalled = history.stalled_s(history.fault_spans[0][0], history.fault_spans[-1][1])
+            stalled = history.cpu_stall_seconds(history.fault_spans[0][0], history.fault_spans[-1][1])
             (findings.add if outage.seconds + STALLS_COUNT * stalled < least else findings.unclear.append)(violation)
     return findings
 

@@ -45,7 +45,7 @@ def elections(history: History, bounds: Bounds) -> Findings:
         name = partition if partition != "/0" else "the controller"
         times = ", ".join(format_seconds(election.time) for election in elections[:5])
         violation = f"{name}: {count} elections during the faults, at {times}; the limit is {most}"
-        if sum(election.terms for election in elections if not _is_excused(history, election)) > most:
+        if sum(election.terms for election in elections if not _is_explained_by_stall(history, election)) > most:
             findings.add(violation)
         else:
             findings.unclear.append(
@@ -54,11 +54,11 @@ def elections(history: History, bounds: Bounds) -> Findings:
     return findings
 
 
-def _is_excused(history: History, election: Election) -> bool:
+def _is_explained_by_stall(history: History, election: Election) -> bool:
     """Whether the machine stalled long enough before the election to have delayed the leader's heartbeats."""
     begin = election.since - GRACE_PERIOD_US
     end = election.time + GRACE_PERIOD_US
-    return STALLS_COUNT * history.stalled_s(begin, election.time) > (end - begin) / 1e6
+    return STALLS_COUNT * history.cpu_stall_seconds(begin, election.time) > (end - begin) / 1e6
 
 
 def elections_during_faults(history: History) -> dict[str, list[Election]]:

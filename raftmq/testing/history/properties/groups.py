@@ -8,11 +8,11 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
-from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, Ownership
+from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, PartitionOwnership
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
-class _Fact(NamedTuple):
+class _KnownCommittedOffset(NamedTuple):
     """An offset that was the committed offset at some time between `invoked` and `returned`."""
 
     invoked: int
@@ -21,7 +21,7 @@ class _Fact(NamedTuple):
     how: str
 
 
-Fact = TypeVar("Fact", Commit, _Fact)
+Fact = TypeVar("Fact", Commit, _KnownCommittedOffset)
 
 
 def _partitions(history: History) -> Iterator[tuple[Group, str]]:
@@ -30,7 +30,9 @@ def _partitions(history: History) -> Iterator[tuple[Group, str]]:
             yield group, partition
 
 
-def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
+def _highest_known_offsets_before(
+    times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]
+) -> Iterator[Fact | None]:
     """For each of the ascending `times`, yield the offset commit or offset fetch with the highest `rank` among those
     that returned before it, or None."""
     by_return = deque(sorted(facts, key=attrgetter("returned")))
@@ -57,7 +59,7 @@ def group_offsets(history: History) -> Findings:
             by_offset.setdefault(commit.offset, []).append(commit)
         reads = sorted(group.reads_of(partition), key=lambda read: read[0].invoked)
         accepted = group.commits_of(partition, Outcome.OK)
-        before = _highest_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
+        before = _highest_known_offsets_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
         for (read, offset), highest in zip(reads, before, strict=True):
             findings.examined += 1
             answer = (
@@ -84,11 +86,16 @@ def group_progress(history: History) -> Findings:
     """
     findings = Findings()
     for group, partition in _partitions(history):
-        facts = [_Fact(read.invoked, read.returned, offset, "read") for read, offset in group.reads_of(partition)]
+        facts = [
+            _KnownCommittedOffset(read.invoked, read.returned, offset, "read")
+            for read, offset in group.reads_of(partition)
+        ]
         accepted = group.commits_of(partition, Outcome.OK)
-        facts += [_Fact(commit.invoked, commit.returned, commit.offset, "committed") for commit in accepted]
+        facts += [
+            _KnownCommittedOffset(commit.invoked, commit.returned, commit.offset, "committed") for commit in accepted
+        ]
         facts.sort()
-        before = _highest_before([fact.invoked for fact in facts], facts, attrgetter("offset"))
+        before = _highest_known_offsets_before([fact.invoked for fact in facts], facts, attrgetter("offset"))
         for fact, highest in zip(facts, before, strict=True):
             findings.examined += 1
             if highest is not None and fact.offset < highest.offset:
@@ -116,7 +123,7 @@ def group_fencing(history: History) -> Findings:
 
 
 def _check_fencing_by_owner(group: Group, partition: str, findings: Findings) -> None:
-    owned = group.owners_of(partition)
+    owned = group.assignments_of(partition)
     position = 0
     for commit in group.commits_of(partition, Outcome.OK, Outcome.FAIL):
         while position < len(owned) and owned[position].time < commit.invoked:
@@ -139,7 +146,7 @@ def _check_fencing_by_owner(group: Group, partition: str, findings: Findings) ->
 
 def _check_fencing_by_epoch(group: Group, partition: str, findings: Findings) -> None:
     accepted = [commit for commit in group.commits_of(partition, Outcome.OK) if commit.member]
-    before = _highest_before([commit.invoked for commit in accepted], accepted, attrgetter("epoch"))
+    before = _highest_known_offsets_before([commit.invoked for commit in accepted], accepted, attrgetter("epoch"))
     for commit, newest in zip(accepted, before, strict=True):
         findings.examined += 1
         if newest is not None and commit.epoch < newest.epoch and commit.member != newest.member:
@@ -160,7 +167,7 @@ def group_owners(history: History) -> Findings:
     findings = Findings()
     for group, partition in _partitions(history):
         owned = [ownership for ownership in group.owned if ownership.partition == partition]
-        by_epoch: dict[int, Ownership] = {}
+        by_epoch: dict[int, PartitionOwnership] = {}
         for ownership in owned:
             findings.examined += 1
             other = by_epoch.setdefault(ownership.epoch, ownership)
@@ -169,7 +176,7 @@ def group_owners(history: History) -> Findings:
                     f"{group.name}, {partition}: {other.member} and {ownership.member} both own the partition in epoch "
                     f"{ownership.epoch}"
                 )
-        owners = group.owners_of(partition)
+        owners = group.assignments_of(partition)
         position = 0
         for given in group.given:
             if given.partition != partition or not given.is_timely:
@@ -195,7 +202,11 @@ def group_delivered(history: History) -> Findings:
     """
     findings = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}
-    gaps = {history.name(number): _gaps(log) for number, log in history.final.items() if number in history.sparse}
+    gaps = {
+        history.name(number): _invisible_offset_ranges(log)
+        for number, log in history.final.items()
+        if number in history.sparse
+    }
     for name, offsets in history.given_up.items():
         gaps[name] = {offset: offset + 1 for offset in offsets} | gaps.get(name, {})
     for group in history.groups.values():
@@ -206,11 +217,11 @@ def group_delivered(history: History) -> Findings:
             # If records were removed, and the history does not contain the group's first offset, the group may have
             # begun at a later offset than 0.
             if starts.get(partition, 0) == 0 or any(commit.begins for commit in commits):
-                _check_commits(group, partition, gaps.get(partition, {}), findings)
+                _check_processed_before_commit(group, partition, gaps.get(partition, {}), findings)
     return findings
 
 
-def _gaps(log: FinalLog) -> dict[int, int]:
+def _invisible_offset_ranges(log: FinalLog) -> dict[int, int]:
     """Return the ranges of offsets that hold transaction markers or aborted records, which no member receives."""
     offsets = [log.start - 1, *log.offset, log.high_watermark]
     return {before + 1: after for before, after in pairwise(offsets) if after > before + 1}
@@ -230,7 +241,7 @@ def _check_delivered_once(group: Group, findings: Findings) -> None:
             members[given.partition, offset] = given.member
 
 
-def _check_commits(group: Group, partition: str, gaps: dict[int, int], findings: Findings) -> None:
+def _check_processed_before_commit(group: Group, partition: str, gaps: dict[int, int], findings: Findings) -> None:
     processed = [records for records in group.processed if records.partition == partition]
     commits = sorted(
         (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked

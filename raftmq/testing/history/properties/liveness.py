@@ -41,7 +41,7 @@ def liveness(history: History, bounds: Bounds) -> Findings:
                     f"{bound:.0f} s"
                 )
                 judge_time(history, findings, violation, healed, healed + round(after * 1e6), bound)
-    _judge_latency(history, findings, served, bounds.latency_s)
+    _check_latency_after_faults(history, findings, served, bounds.latency_s)
     return findings
 
 
@@ -53,7 +53,7 @@ def _was_sending(history: History, partition: int, since: int, within_s: float) 
     )
 
 
-def _judge_latency(history: History, findings: Findings, served: int, bound: float) -> None:
+def _check_latency_after_faults(history: History, findings: Findings, served: int, bound: float) -> None:
     """Check the latency after the faults.
 
     `served` is the time since which every partition acknowledges records again. The check needs enough acknowledgements

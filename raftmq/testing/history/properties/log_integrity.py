@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import groupby
 
-from raftmq.testing.history.history import NEVER, History, Outcome, Replica
+from raftmq.testing.history.history import NEVER, History, Outcome, ReplicaFingerprint
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
@@ -52,18 +52,18 @@ class _KnownValues:
     end, which go into a dictionary."""
 
     def __init__(self) -> None:
-        self._dense: array[int] = array("q")
-        self._far: dict[int, int] = {}
+        self._dense_values: array[int] = array("q")
+        self._outlier_values: dict[int, int] = {}
 
     def learn(self, offset: int, value: int) -> int:
         """Record the value at an offset. Returns the value that was recorded first."""
-        if offset > len(self._dense) + _AHEAD_MAX:
-            return self._far.setdefault(offset, value)
-        while offset >= len(self._dense):
-            self._dense.append(self._far.get(len(self._dense), _NOTHING))
-        if self._dense[offset] == _NOTHING:
-            self._dense[offset] = value
-        return self._dense[offset]
+        if offset > len(self._dense_values) + _AHEAD_MAX:
+            return self._outlier_values.setdefault(offset, value)
+        while offset >= len(self._dense_values):
+            self._dense_values.append(self._outlier_values.get(len(self._dense_values), _NOTHING))
+        if self._dense_values[offset] == _NOTHING:
+            self._dense_values[offset] = value
+        return self._dense_values[offset]
 
 
 def no_duplicate(history: History) -> Findings:
@@ -80,7 +80,7 @@ def no_duplicate(history: History) -> Findings:
         if partition in history.copies:
             continue
         for offset, value, _ in log.rows():
-            row = history.sent_row(value)
+            row = history.find_send_row(value)
             if row < 0:
                 continue  # a phantom, which `no_phantom` reports
             findings.examined += 1
@@ -140,7 +140,7 @@ def delivered(history: History) -> Findings:
     one, and every consumer receives every record before the run times out.
     """
     findings = read_whole(history)
-    _check_consumed(history, findings)
+    _check_all_records_consumed(history, findings)
     return findings
 
 
@@ -170,13 +170,13 @@ def read_whole(history: History) -> Findings:
     return findings
 
 
-def _check_consumed(history: History, findings: Findings) -> None:
+def _check_all_records_consumed(history: History, findings: Findings) -> None:
     polls = history.polls
     given: dict[tuple[str, int], bytearray] = {}
     for reader, partition, offset in zip(polls.reader, polls.partition, polls.offset, strict=True):
         log = history.final.get(partition)
         if log is not None and offset < log.high_watermark:
-            key = (_consumer(history.readers.names[reader]), partition)
+            key = (_consumer_name(history.readers.names[reader]), partition)
             if key not in given:
                 given[key] = bytearray(log.high_watermark)
             given[key][offset] = 1
@@ -194,7 +194,7 @@ def _check_consumed(history: History, findings: Findings) -> None:
                 )
 
 
-def _consumer(reader: str) -> str:
+def _consumer_name(reader: str) -> str:
     """Return the consumer's name from a reader name of the form "NAME session N"."""
     return reader.rpartition(" session ")[0]
 
@@ -206,16 +206,18 @@ def no_phantom(history: History) -> Findings:
     findings = Findings()
     polls = history.polls
     for partition, value, offset, time in zip(polls.partition, polls.value, polls.offset, polls.time, strict=True):
-        _check_record(history, findings, partition, value, offset, time)
+        _check_record_was_sent(history, findings, partition, value, offset, time)
     for partition, log in sorted(history.final.items()):
         for offset, value, _ in log.rows():
-            _check_record(history, findings, partition, value, offset, NEVER)
+            _check_record_was_sent(history, findings, partition, value, offset, NEVER)
     return findings
 
 
-def _check_record(history: History, findings: Findings, partition: int, value: int, offset: int, time: int) -> None:
+def _check_record_was_sent(
+    history: History, findings: Findings, partition: int, value: int, offset: int, time: int
+) -> None:
     findings.examined += 1
-    row = history.sent_row(value)
+    row = history.find_send_row(value)
     sends = history.sends
     where = f"{history.name(partition)} offset {offset}"
     if row < 0:
@@ -261,7 +263,7 @@ def batch_atomicity(history: History) -> Findings:
         if partition in history.copies:
             continue
         for offset, value, _ in log.rows():
-            row = history.sent_row(value)
+            row = history.find_send_row(value)
             if row >= 0 and stored[row] < 0:
                 stored[row] = offset
     row = 0
@@ -308,7 +310,7 @@ def replicas_equal(history: History) -> Findings:
     same end offset.
     """
     findings = Findings()
-    by_partition: dict[str, list[Replica]] = {}
+    by_partition: dict[str, list[ReplicaFingerprint]] = {}
     for replica in history.replicas:
         by_partition.setdefault(replica.partition, []).append(replica)
     for partition, replicas in sorted(by_partition.items()):
@@ -338,11 +340,11 @@ def replicas_equal(history: History) -> Findings:
                     f"ended at {end}"
                 )
             if replica.given is not None:
-                _same_records(findings, f"{partition}: node {replica.node}", replica.given, read, log.start)
+                _check_replica_digests(findings, f"{partition}: node {replica.node}", replica.given, read, log.start)
     return findings
 
 
-def _same_records(
+def _check_replica_digests(
     findings: Findings, where: str, given: Mapping[int, str], read: Mapping[int, str], start: int
 ) -> None:
     """Compare a replica's record digests with the final read, skipping blocks that begin before the log start."""

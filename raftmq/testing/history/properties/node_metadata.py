@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raftmq.testing.history.history import History, Metadata, Resources
+from raftmq.testing.history.history import History, ReportedMetadata, ResourceMeasurement
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
@@ -15,7 +15,7 @@ def metadata_versions(history: History) -> Findings:
     """
     findings = Findings()
     newest: dict[tuple[int, int, int], int] = {}
-    first: dict[int, Metadata] = {}
+    first: dict[int, ReportedMetadata] = {}
     for metadata in history.metadata:
         if not metadata.version:
             continue  # a node that has just started has no metadata yet
@@ -32,7 +32,7 @@ def metadata_versions(history: History) -> Findings:
             findings.add(
                 f"metadata version {metadata.version} differs between node {other.node} (at "
                 f"{format_seconds(other.time)}) and node {metadata.node} (at {format_seconds(metadata.time)}): "
-                f"{_difference(other, metadata)}"
+                f"{_describe_difference(other, metadata)}"
             )
     versions = {served.node: served.version for served in history.metadata if served.is_last}
     if len(set(versions.values())) > 1:
@@ -41,7 +41,7 @@ def metadata_versions(history: History) -> Findings:
     return findings
 
 
-def _difference(served: Metadata, other: Metadata) -> str:
+def _describe_difference(served: ReportedMetadata, other: ReportedMetadata) -> str:
     if served.nodes != other.nodes:
         return f"nodes {list(served.nodes)} and {list(other.nodes)}"
     names = sorted(set(served.topics) | set(other.topics))
@@ -64,7 +64,7 @@ def assignments(history: History) -> Findings:
     return findings
 
 
-def _check_assignments(findings: Findings, served: Metadata) -> None:
+def _check_assignments(findings: Findings, served: ReportedMetadata) -> None:
     for name, topic in sorted(served.topics.items()):
         for partition, replicas in enumerate(topic.replicas):
             findings.examined += 1
@@ -114,7 +114,7 @@ def resources(history: History) -> Findings:
     Open files do not include RocksDB's table files, which grow with the data.
     """
     findings = Findings()
-    first: dict[int, Resources] = {}
+    first: dict[int, ResourceMeasurement] = {}
     for usage in history.resources:
         before = first.setdefault(usage.node, usage)
         if before is usage:
@@ -126,12 +126,12 @@ def resources(history: History) -> Findings:
             if now > 1.05 * was + more:
                 findings.add(
                     f"node {usage.node}: {name.replace('_', ' ')} grew from {was:,} before the faults to {now:,} after "
-                    f"them{_grown_kinds(before, usage) if name == 'files' else ''}"
+                    f"them{_describe_open_file_growth(before, usage) if name == 'files' else ''}"
                 )
     return findings
 
 
-def _grown_kinds(before: Resources, after: Resources) -> str:
+def _describe_open_file_growth(before: ResourceMeasurement, after: ResourceMeasurement) -> str:
     """Describe the kinds of open files that grew, the largest increase first."""
     grown = Counter(after.file_kinds) - Counter(before.file_kinds)
     return f" ({', '.join(f'{kind} +{more}' for kind, more in grown.most_common())})" if grown else ""

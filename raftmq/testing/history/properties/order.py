@@ -66,7 +66,7 @@ def producer_order(history: History) -> Findings:
             continue
         newest: dict[int, int] = {}
         for offset, value, _ in log.rows():
-            row = history.sent_row(value)
+            row = history.find_send_row(value)
             if row < 0 or sends.client[row] not in history.idempotent:
                 continue
             client = sends.client[row]
@@ -125,7 +125,7 @@ def _check_stored_epochs(history: History, findings: Findings) -> None:
     for partition, log in sorted(history.final.items()):
         newest: dict[str, int] = {}
         for offset, value, _ in log.rows():
-            row = history.sent_row(value)
+            row = history.find_send_row(value)
             fence = history.fences.get(history.sends.client[row]) if row >= 0 else None
             if fence is None:
                 continue
@@ -159,12 +159,12 @@ def poll_order(history: History) -> Findings:
         who = f"{history.name(partition)}: {history.readers.names[reader]}, at {format_seconds(time)},"
         if offset <= before:
             findings.add(f"{who} received offset {offset} after offset {before}")
-        elif (skipped := _first_skipped(history, partition, before, offset)) is not None:
+        elif (skipped := _first_skipped_offset(history, partition, before, offset)) is not None:
             findings.add(f"{who} received offset {offset} after offset {before}, skipping offset {skipped}")
     return findings
 
 
-def _first_skipped(history: History, partition: int, before: int, offset: int) -> int | None:
+def _first_skipped_offset(history: History, partition: int, before: int, offset: int) -> int | None:
     given_up = history.given_up.get(history.name(partition), ())
     skipped = (between for between in range(before + 1, offset) if between not in given_up)
     log = history.final.get(partition)
@@ -234,13 +234,13 @@ def epoch_order(history: History) -> Findings:
     No two nodes claim to lead a partition in the same epoch, and no node goes back to an earlier epoch.
     """
     findings = Findings()
-    _along_offsets(history, findings)
-    _as_acknowledged(history, findings)
+    _check_leader_epoch_order(history, findings)
+    _check_acknowledged_epochs(history, findings)
     _check_one_leader(history, findings)
     return findings
 
 
-def _along_offsets(history: History, findings: Findings) -> None:
+def _check_leader_epoch_order(history: History, findings: Findings) -> None:
     for partition, log in sorted(history.final.items()):
         newest = 0
         for offset, _, epoch in log.rows():
@@ -250,7 +250,7 @@ def _along_offsets(history: History, findings: Findings) -> None:
             newest = max(newest, epoch)
 
 
-def _as_acknowledged(history: History, findings: Findings) -> None:
+def _check_acknowledged_epochs(history: History, findings: Findings) -> None:
     sends = history.sends
     for row, outcome in enumerate(sends.outcome):
         log = history.final.get(sends.partition[row])

@@ -8,7 +8,13 @@ from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.application import find_takeovers
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, WaitLimit, judge_time
-from raftmq.testing.history.waits import Wait, find_client_waits, find_longest, find_standstills, list_clients
+from raftmq.testing.history.waits import (
+    Wait,
+    find_client_waits,
+    find_longest_per_client,
+    find_standstills,
+    list_clients,
+)
 
 
 def client_progress(history: History, bounds: Bounds) -> Findings:
@@ -17,7 +23,7 @@ def client_progress(history: History, bounds: Bounds) -> Findings:
     if (limit := bounds.client_wait) is None or not limit.can_be_exceeded:
         return findings
     findings.examined = len(list_clients(history))
-    for wait in find_longest(find_client_waits(history), limit.periods):
+    for wait in find_longest_per_client(find_client_waits(history), limit.periods):
         if wait.seconds > limit.seconds:
             _judge_wait(history, findings, wait, limit)
     return findings
@@ -29,7 +35,9 @@ def application_progress(history: History, bounds: Bounds) -> Findings:
     findings = Findings()
     if (limit := bounds.application_wait) is None:
         return findings
-    findings.examined = sum(_excuse_takeovers(history, source, limit).can_be_exceeded for source in history.progress)
+    findings.examined = sum(
+        _lift_limit_during_takeovers(history, source, limit).can_be_exceeded for source in history.progress
+    )
     certain = {wait.client: wait for wait in find_stalls(history, limit, certain=True)}
     for wait in find_stalls(history, limit):
         if wait.client in certain:
@@ -42,8 +50,8 @@ def application_progress(history: History, bounds: Bounds) -> Findings:
 def find_stalls(history: History, limit: WaitLimit, *, certain: bool = False) -> Iterator[Wait]:
     """Yield the longest standstill of each of the application's queues and groups, if it exceeds the limit."""
     for source, samples in history.progress.items():
-        periods = _excuse_takeovers(history, source, limit).periods
-        longest = find_longest(find_standstills(source, samples, certain=certain), periods)
+        periods = _lift_limit_during_takeovers(history, source, limit).periods
+        longest = find_longest_per_client(find_standstills(source, samples, certain=certain), periods)
         yield from (wait for wait in longest if wait.seconds > limit.seconds)
 
 
@@ -57,7 +65,7 @@ def _judge_wait(history: History, findings: Findings, wait: Wait, limit: WaitLim
     judge_time(history, findings, violation, wait.begin, wait.end, limit.seconds)
 
 
-def _excuse_takeovers(history: History, source: str, limit: WaitLimit) -> WaitLimit:
+def _lift_limit_during_takeovers(history: History, source: str, limit: WaitLimit) -> WaitLimit:
     """Lift the limit while a killed consumer of `source` blocks the others."""
     periods = limit.periods
     for first, last in find_takeovers(history, source):

@@ -25,10 +25,10 @@ from raftmq.testing.history.history import (
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
 
 
-def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
+def _deliveries_per_message(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
     """Yield the deliveries of each message of each queue."""
     for queue in history.queues.values():
-        for deliveries in queue.by_message.values():
+        for deliveries in queue.deliveries_by_message.values():
             yield queue, deliveries
 
 
@@ -41,7 +41,7 @@ def queue_tokens(history: History) -> Findings:
     those instead.
     """
     findings = Findings()
-    for queue, deliveries in _messages(history):
+    for queue, deliveries in _deliveries_per_message(history):
         for position, delivery in enumerate(deliveries):
             findings.examined += 1
             if position and deliveries[position - 1].lease == delivery.lease:
@@ -60,14 +60,14 @@ def _check_settlements(queue: Queue, delivery: Delivery, newer: Sequence[Deliver
     for settlement in queue.settlements_of(delivery):
         if settlement.outcome == Outcome.OK and settlement.kind != "extend":
             findings.examined += 1
-            if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
+            if taken and taken[0].kind != settlement.kind and not queue.may_accept_late_ack(settlement):
                 findings.add(
                     f"{queue.name}, {delivery}: under lease {delivery.lease}, {settlement.kind} was accepted at "
                     f"{format_seconds(settlement.returned)} although {taken[0].kind} had already been accepted"
                 )
             taken.append(settlement)
         outdated = next((new for new in newer if new.time < settlement.invoked), None)
-        is_excused = settlement.kind in maybe or queue.may_be_late(settlement)
+        is_excused = settlement.kind in maybe or queue.may_accept_late_ack(settlement)
         if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
             findings.add(
                 f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, sent at "
@@ -84,13 +84,15 @@ def queue_no_redelivery(history: History) -> Findings:
     In queues that accept acknowledgements after a lease has expired, queue-leases checks those instead.
     """
     findings = Findings()
-    for queue, deliveries in _messages(history):
+    for queue, deliveries in _deliveries_per_message(history):
         closed = next(
             (
                 settlement
                 for delivery in deliveries
                 for settlement in queue.settlements_of(delivery)
-                if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and not queue.may_be_late(settlement)
+                if settlement.kind in CLOSING
+                and settlement.outcome == Outcome.OK
+                and not queue.may_accept_late_ack(settlement)
             ),
             None,
         )
@@ -168,14 +170,14 @@ def queue_attempts(history: History) -> Findings:
     """
     findings = Findings()
     for queue in history.queues.values():
-        for deliveries in queue.by_message.values():
-            _check_deliveries(queue, deliveries, findings)
+        for deliveries in queue.deliveries_by_message.values():
+            _check_delivery_counts(queue, deliveries, findings)
         if queue.counts:
             _check_dead_letters(queue, findings)
     return findings
 
 
-def _check_deliveries(queue: Queue, deliveries: Sequence[Delivery], findings: Findings) -> None:
+def _check_delivery_counts(queue: Queue, deliveries: Sequence[Delivery], findings: Findings) -> None:
     least = most = last = 0
     may_repeat = False
     for position, delivery in enumerate(deliveries):
@@ -208,7 +210,7 @@ def _failure_count_range(queue: Queue, delivery: Delivery) -> tuple[int, int]:
         for settlement in queue.settlements_of(delivery)
         if settlement.kind != "extend" and settlement.outcome != Outcome.FAIL
     ]
-    sure = [result for result in ended if result.outcome == Outcome.OK and not queue.may_be_late(result)]
+    sure = [result for result in ended if result.outcome == Outcome.OK and not queue.may_accept_late_ack(result)]
     if sure:
         return (1, 1) if sure[0].kind == "retry" else (0, 0)
     expired = 1 if queue.expiry_fails else 0
@@ -253,7 +255,7 @@ def queue_leases(history: History) -> Findings:
     another worker holds the message or will receive it.
     """
     findings = Findings()
-    for queue, deliveries in _messages(history):
+    for queue, deliveries in _deliveries_per_message(history):
         for position, delivery in enumerate(deliveries):
             findings.examined += 1
             until = _lease_end_time(queue, delivery)
@@ -386,7 +388,7 @@ def _check_key_order(queue: Queue, findings: Findings) -> None:
         before = last.get((delivery.partition, delivery.key))
         last[delivery.partition, delivery.key] = delivery
         done, since = furthest.get((delivery.partition, delivery.key), (-1, 0))
-        if delivery.offset > done and (at := _closed_in_time(queue, delivery)) is not None:
+        if delivery.offset > done and (at := _timely_settlement_time(queue, delivery)) is not None:
             furthest[delivery.partition, delivery.key] = delivery.offset, at
         if before is None or (before.offset == delivery.offset and not queue.key_runs):
             continue
@@ -406,7 +408,7 @@ def _check_key_order(queue: Queue, findings: Findings) -> None:
             findings.add(f"{where} came before offset {before.offset} was acknowledged or parked")
 
 
-def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
+def _timely_settlement_time(queue: Queue, delivery: Delivery) -> int | None:
     """Return when the worker got the confirmation of an acknowledgement or dead-letter request that it sent within the
     original lease, or None if it got none.
     """
@@ -432,11 +434,11 @@ def _earliest_settlement_times(queue: Queue) -> dict[Message, int]:
             closed[message] = min(closed[message], settlement.invoked)
     for delivery in queue.deliveries if queue.late_acks else ():
         if 0 < queue.attempts_max <= delivery.failures + 1 and delivery.message in closed:
-            closed[delivery.message] = min([closed[delivery.message], *_may_fail_at(queue, delivery)])
+            closed[delivery.message] = min([closed[delivery.message], *_possible_failure_times(queue, delivery)])
     return closed
 
 
-def _may_fail_at(queue: Queue, delivery: Delivery) -> list[int]:
+def _possible_failure_times(queue: Queue, delivery: Delivery) -> list[int]:
     """Return the times from which a delivery may have failed, through a retry or the expiry of its lease."""
     settlements = [settlement for settlement in queue.settlements_of(delivery) if settlement.outcome != Outcome.FAIL]
     retries = [settlement.invoked for settlement in settlements if settlement.kind == "retry"]
@@ -472,7 +474,7 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], findings: Findings)
     """Check that a queue message is finished, and is not redelivered, once the result that a worker published with its
     acknowledgement is in the log. ``stored`` maps each result in the log to its offset.
     """
-    for message, settlements in _acknowledgements(queue).items():
+    for message, settlements in _acks_by_message(queue).items():
         stored_results = {
             settlement.results: settlement
             for settlement in settlements
@@ -483,7 +485,10 @@ def judge_results(queue: Queue, stored: Mapping[Value, int], findings: Findings)
         findings.examined += 1
         first, *others = stored_results.values()
         where = f"{_format_message(queue, message)}: its output record, {_format_result(first, stored)}, is in the log"
-        newer = next((delivery for delivery in queue.by_message.get(message, ()) if delivery.lease > first.lease), None)
+        newer = next(
+            (delivery for delivery in queue.deliveries_by_message.get(message, ()) if delivery.lease > first.lease),
+            None,
+        )
         if others:
             findings.add(f"{where}, and so is another one, {_format_result(others[0], stored)}")
         elif newer is not None:
@@ -501,7 +506,7 @@ def _check_lost_results(queue: Queue, stored: Mapping[Value, int], whole: Contai
 
     ``whole`` has the partitions from which no records were removed.
     """
-    for message, acknowledgements in _acknowledgements(queue).items():
+    for message, acknowledgements in _acks_by_message(queue).items():
         settlements = [ack for ack in acknowledgements if ack.outcome != Outcome.FAIL]
         if not settlements or not all(settlement.results for settlement in settlements):
             continue
@@ -517,7 +522,7 @@ def _check_lost_results(queue: Queue, stored: Mapping[Value, int], whole: Contai
             )
 
 
-def _acknowledgements(queue: Queue) -> dict[Message, list[Settlement]]:
+def _acks_by_message(queue: Queue) -> dict[Message, list[Settlement]]:
     """Return the acknowledgements of each message, in the order in which workers sent them."""
     by_message: dict[Message, list[Settlement]] = {}
     for settlement in queue.settlements:
@@ -549,7 +554,7 @@ def queue_schedule(history: History) -> Findings:
 def _check_early_delivery(queue: Queue, due: dict[int, int], findings: Findings) -> None:
     lowest: dict[str, int] = {}
     """For each partition: the lowest lease number among the messages with higher offsets."""
-    for (partition, _), (first, *_) in reversed(queue.by_message.items()):
+    for (partition, _), (first, *_) in reversed(queue.deliveries_by_message.items()):
         behind = lowest.get(partition, NEVER)
         lowest[partition] = min(behind, first.lease)
         if first.value not in due:

@@ -51,7 +51,7 @@ def judge_time(history: History, findings: Findings, violation: str, begin: int,
 
     This is a violation, unless the machine stalled for long enough to be the cause. It is then recorded as unclear.
     """
-    stalled = history.stalled_s(begin, end)
+    stalled = history.cpu_stall_seconds(begin, end)
     if (end - begin) / 1e6 > bound + STALLS_COUNT * stalled:
         findings.add(violation)
     else:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple, TypeVar
 
-from raftmq.testing.history.history import Disks, History, Usage
+from raftmq.testing.history.history import DiskUsageSample, History, NodeUsageSample
 from raftmq.testing.history.properties.check_result import Findings
 from raftmq.testing.history.properties.node_metadata import ALLOWED_INCREASE
 
@@ -20,10 +20,10 @@ WRITTEN_FACTOR = 1.25
 """The allowed growth of the bytes written per record. `DISK_BYTES` more may be written, because checkpoints come in
 bursts."""
 
-Sample = TypeVar("Sample", Usage, Disks)
+Sample = TypeVar("Sample", NodeUsageSample, DiskUsageSample)
 
 
-class ClusterLevels(NamedTuple):
+class ClusterUsageByQuarter(NamedTuple):
     """The totals of all nodes, each in the second and in the last quarter of the steady period."""
 
     used_bytes: tuple[int, int]
@@ -49,7 +49,7 @@ def growth(history: History) -> Findings:
         return findings
     has_tasks = False
     for (node, pid), samples in history.usage.items():
-        if (quarters := _quarters(history, samples)) is None:
+        if (quarters := _second_and_last_quarters(history, samples)) is None:
             continue
         early, late = quarters
         limits = ALLOWED_INCREASE | {"tasks": TASKS}
@@ -60,11 +60,13 @@ def growth(history: History) -> Findings:
             after = _minimum(late, name)
             if before is not None and after is not None:
                 has_tasks |= name == "tasks"
-                _compare(findings, f"node {node} (process {pid}): {name.replace('_', ' ')}", before, after, allowed)
+                _check_growth(
+                    findings, f"node {node} (process {pid}): {name.replace('_', ' ')}", before, after, allowed
+                )
     levels = cluster_levels(history)
     if levels is not None:
-        _compare(findings, "all nodes: disk bytes", *levels.used_bytes, _disk_allowance(levels.sent))
-    has_writes = levels is not None and _check_writes(levels, findings)
+        _check_growth(findings, "all nodes: disk bytes", *levels.used_bytes, _disk_allowance(levels.sent))
+    has_writes = levels is not None and _check_write_amplification(levels, findings)
     if history.bulk.retained and not (has_tasks and has_writes):
         findings.unclear.append(
             "too few samples of tasks and disk writes were taken after the retained data was steady"
@@ -72,27 +74,31 @@ def growth(history: History) -> Findings:
     return findings
 
 
-def cluster_levels(history: History) -> ClusterLevels | None:
+def cluster_levels(history: History) -> ClusterUsageByQuarter | None:
     """Return the totals that `growth` compares, or None if there are too few samples."""
-    if (quarters := _quarters(history, history.disks)) is None:
+    if (quarters := _second_and_last_quarters(history, history.disks)) is None:
         return None
     early, late = quarters
-    written, records = zip(_calm_writes(history, early), _calm_writes(history, late), strict=True)
+    written, records = zip(
+        _fault_free_write_totals(history, early), _fault_free_write_totals(history, late), strict=True
+    )
     used = min(sample.used_bytes for sample in early), min(sample.used_bytes for sample in late)
-    return ClusterLevels(used, written, records, _count_between(history.sends.invoked, early[0].time, late[-1].time))
+    return ClusterUsageByQuarter(
+        used, written, records, _count_between(history.sends.invoked, early[0].time, late[-1].time)
+    )
 
 
-def _check_writes(levels: ClusterLevels, findings: Findings) -> bool:
+def _check_write_amplification(levels: ClusterUsageByQuarter, findings: Findings) -> bool:
     """Compare the bytes written per record, and return whether both quarters had any."""
     if not all((*levels.written_bytes, *levels.records)):
         return False
     before, after = (written // records for written, records in zip(levels.written_bytes, levels.records, strict=True))
     allowed = round((WRITTEN_FACTOR - 1) * before) + DISK_BYTES // levels.records[1]
-    _compare(findings, "all nodes: bytes written per record", before, after, allowed)
+    _check_growth(findings, "all nodes: bytes written per record", before, after, allowed)
     return True
 
 
-def _calm_writes(history: History, samples: Sequence[Disks]) -> tuple[int, int]:
+def _fault_free_write_totals(history: History, samples: Sequence[DiskUsageSample]) -> tuple[int, int]:
     """Return the bytes written and the records sent in those intervals between samples that no fault overlaps."""
     written = records = 0
     for first, second in pairwise(samples):
@@ -104,7 +110,9 @@ def _calm_writes(history: History, samples: Sequence[Disks]) -> tuple[int, int]:
     return written, records
 
 
-def _quarters(history: History, samples: Sequence[Sample]) -> tuple[Sequence[Sample], Sequence[Sample]] | None:
+def _second_and_last_quarters(
+    history: History, samples: Sequence[Sample]
+) -> tuple[Sequence[Sample], Sequence[Sample]] | None:
     """Return the second and the last quarter of the steady period's samples, or None if there are too few."""
     since = history.bulk.steady_at if history.bulk.retained else 0
     steady = [sample for sample in samples if since is not None and sample.time >= since]
@@ -112,7 +120,7 @@ def _quarters(history: History, samples: Sequence[Sample]) -> tuple[Sequence[Sam
     return (steady[quarter : 2 * quarter], steady[-quarter:]) if len(steady) >= SAMPLES_MIN else None
 
 
-def _compare(findings: Findings, what: str, before: int, after: int, allowed: int) -> None:
+def _check_growth(findings: Findings, what: str, before: int, after: int, allowed: int) -> None:
     findings.examined += 1
     if after > before + allowed:
         findings.add(f"{what} grew from {before:,} to {after:,}; the limit is {before + allowed:,}")
@@ -126,6 +134,6 @@ def _count_between(times: Sequence[int], begin: int, end: int) -> int:
     return bisect_left(times, end) - bisect_left(times, begin)
 
 
-def _minimum(samples: Sequence[Usage], name: str) -> int | None:
+def _minimum(samples: Sequence[NodeUsageSample], name: str) -> int | None:
     """Return the lowest known value, which ignores the peaks that faults and compactions cause."""
     return min((value for sample in samples if (value := getattr(sample, name)) is not None), default=None)

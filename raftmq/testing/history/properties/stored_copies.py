@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.testing.history.history import FOREIGN, RESTORED, SOURCE, STANDBY, Contents, History
+from raftmq.testing.history.history import FOREIGN, RESTORED, SOURCE, STANDBY, ClusterContents, History
 from raftmq.testing.history.properties.check_result import Findings
 
 RETAINED_MIN = 0.99
@@ -16,7 +16,7 @@ def retention(history: History) -> Findings:
     """
     findings = Findings()
     if (source := history.contents.get(SOURCE)) is not None:
-        _check_bulk(history, source, findings)
+        _check_bulk_topic_records(history, source, findings)
         if not all(source.logs[partition].start for partition in history.bulk.acknowledged):
             findings.unclear.append("a partition of the bulk topic still has its first record")
     return findings
@@ -54,9 +54,10 @@ def _check_copy(history: History, cluster: str) -> Findings:
         for offset in sorted(expected.keys() | held.keys()):
             if offset >= final.start and held.get(offset) != expected.get(offset):
                 findings.add(
-                    f"{name} offset {offset} holds {_text(held.get(offset))}, not {_text(expected.get(offset))}"
+                    f"{name} offset {offset} holds {_format_value(held.get(offset))}, not "
+                    f"{_format_value(expected.get(offset))}"
                 )
-    _check_bulk(history, copy, findings)
+    _check_bulk_topic_records(history, copy, findings)
     for what, value in history.contents[SOURCE].state.items():
         findings.examined += 1
         if copy.state.get(what) != value:
@@ -64,14 +65,16 @@ def _check_copy(history: History, cluster: str) -> Findings:
     return findings
 
 
-def _check_bulk(history: History, contents: Contents, findings: Findings) -> None:
+def _check_bulk_topic_records(history: History, contents: ClusterContents, findings: Findings) -> None:
     for name, acknowledged in history.bulk.acknowledged.items():
         log = contents.logs[name]
         for offset, value in acknowledged:
             if offset >= log.start:
                 findings.examined += 1
                 if log.at(offset) != value:
-                    findings.add(f"{name} offset {offset} holds {_text(log.at(offset))}, not the acknowledged {value}")
+                    findings.add(
+                        f"{name} offset {offset} holds {_format_value(log.at(offset))}, not the acknowledged {value}"
+                    )
         if FOREIGN in log.value or len(set(log.value)) < len(log.value):
             findings.add(f"{name} holds a damaged or duplicated record")
         kept = log.high_watermark - log.start
@@ -79,5 +82,5 @@ def _check_bulk(history: History, contents: Contents, findings: Findings) -> Non
             findings.add(f"{name} kept only {kept} records, although its retention allows {history.bulk.retained}")
 
 
-def _text(value: int | None) -> str:
+def _format_value(value: int | None) -> str:
     return "nothing" if value is None else f"value {value}"

@@ -18,7 +18,7 @@ HEARD_WITHIN_US = 1_000_000
 """How long a node without a fault may need to receive a change that another node has acknowledged."""
 
 
-class _KnownPeriod(NamedTuple):
+class _KnownStatePeriod(NamedTuple):
     """A period in which a topic is known to exist, or known not to exist, after it was created or deleted.
 
     It applies to listings that are requested between ``begin`` and ``end``, and answered by ``until``. After that, an
@@ -43,13 +43,13 @@ def topics(history: History) -> Findings:
     for operation in history.topics:
         if operation.action != "list" and operation.outcome is not Outcome.FAIL:
             by_name.setdefault(operation.topic, []).append(operation)
-    known_states: list[_KnownPeriod] = []
+    known_states: list[_KnownStatePeriod] = []
     for name, changes in sorted(by_name.items()):
         made, deleted = ([c for c in changes if c.action == action] for action in ("create", "delete"))
-        _one_creation_wins(findings, name, made, deleted)
-        known_states += [*_known_periods(made, deleted), *_known_periods(deleted, made)]
+        _check_one_creation_wins(findings, name, made, deleted)
+        known_states += [*_known_state_periods(made, deleted), *_known_state_periods(deleted, made)]
     _check_listings(findings, known_states, _undisturbed_listings(history))
-    _ids_are_unique(history, findings)
+    _check_unique_topic_ids(history, findings)
     return findings
 
 
@@ -65,7 +65,7 @@ def _successful_changes(changes: Iterable[TopicOperation]) -> Iterator[TopicOper
     return (change for change in changes if change.outcome is Outcome.OK)
 
 
-def _one_creation_wins(
+def _check_one_creation_wins(
     findings: Findings, name: str, made: Sequence[TopicOperation], deleted: Sequence[TopicOperation]
 ) -> None:
     deleted = sorted(deleted, key=attrgetter("invoked"))
@@ -82,7 +82,9 @@ def _one_creation_wins(
             )
 
 
-def _known_periods(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_KnownPeriod]:
+def _known_state_periods(
+    changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]
+) -> Iterator[_KnownStatePeriod]:
     """Yield the periods in which a topic certainly exists after a creation, or is certainly absent after a deletion.
 
     `changes` are the topic's creations and `opposed` its deletions, or the other way round.
@@ -95,15 +97,17 @@ def _known_periods(changes: Sequence[TopicOperation], opposed: Sequence[TopicOpe
         end = certain[position + 1].returned if position + 1 < len(certain) else NEVER
         until = begins[bisect_right(opposed, change.invoked, key=_latest_effect_time)]
         if change.returned + HEARD_WITHIN_US < min(end, until):
-            yield _KnownPeriod(change.returned + HEARD_WITHIN_US, end, until, change)
+            yield _KnownStatePeriod(change.returned + HEARD_WITHIN_US, end, until, change)
 
 
-def _check_listings(findings: Findings, known_states: list[_KnownPeriod], listings: Iterable[TopicOperation]) -> None:
+def _check_listings(
+    findings: Findings, known_states: list[_KnownStatePeriod], listings: Iterable[TopicOperation]
+) -> None:
     """Check that each topic listing includes the topics known to exist at that time, and omits those known to be
     deleted.
     """
     known_states.sort(key=attrgetter("begin"))
-    latest: dict[str, dict[str, _KnownPeriod]] = {"create": {}, "delete": {}}
+    latest: dict[str, dict[str, _KnownStatePeriod]] = {"create": {}, "delete": {}}
     ends: list[tuple[int, str, str]] = []
     reached = 0
     for listing in sorted(listings, key=attrgetter("invoked")):
@@ -140,7 +144,7 @@ def _undisturbed_listings(history: History) -> Iterator[TopicOperation]:
                 yield operation
 
 
-def _ids_are_unique(history: History, findings: Findings) -> None:
+def _check_unique_topic_ids(history: History, findings: Findings) -> None:
     names: dict[int, str] = {}
     made: dict[int, TopicOperation] = {}
     for operation in history.topics:

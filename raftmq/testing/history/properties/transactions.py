@@ -24,23 +24,25 @@ def transaction_atomicity(history: History) -> Findings:
         missing = [value for value in transaction.stored if value not in stored]
         seen = [value for value in (*transaction.stored, *transaction.in_doubt) if value in stored]
         if transaction.outcome is Outcome.OK and missing:
-            findings.add(f"{transaction.name} was committed, but {_texts(history, missing)} cannot be read")
+            findings.add(
+                f"{transaction.name} was committed, but {_format_first_values(history, missing)} cannot be read"
+            )
         elif transaction.outcome is Outcome.FAIL and seen:
-            findings.add(f"{transaction.name} was not committed, but {_texts(history, seen)} can be read")
+            findings.add(f"{transaction.name} was not committed, but {_format_first_values(history, seen)} can be read")
         elif seen and missing:
             findings.add(
-                f"{transaction.name} is partly visible: {_texts(history, seen)} can be read, but "
-                f"{_texts(history, missing)} cannot"
+                f"{transaction.name} is partly visible: {_format_first_values(history, seen)} can be read, but "
+                f"{_format_first_values(history, missing)} cannot"
             )
     return findings
 
 
 def _is_trimmed(history: History, transaction: Transaction) -> bool:
     """Return whether retention may have removed some of the transaction's records."""
-    rows = [history.sent_row(value) for value in (*transaction.stored, *transaction.in_doubt)]
+    rows = [history.find_send_row(value) for value in (*transaction.stored, *transaction.in_doubt)]
     logs = [history.final.get(history.sends.partition[row]) for row in rows if row >= 0]
     return any(log is None or log.start > 0 for log in logs)
 
 
-def _texts(history: History, values: list[int]) -> str:
+def _format_first_values(history: History, values: list[int]) -> str:
     return ", ".join(history.value(value) for value in values[:5])

@@ -8,7 +8,7 @@ from typing import Any
 
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.methods import BODY, FRAME_HEAD, FRAME_OVERHEAD, METHOD
-from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, TrafficCounts, User
 
 PREFETCH = 10
 _CHANNEL = 1
@@ -23,18 +23,18 @@ _END = -1
 class AmqpConnection(LoadConnection):
     large_message_bytes = 8_000_000
 
-    def __init__(self, address: Address, user: User, tally: Tally) -> None:
+    def __init__(self, address: Address, user: User, tally: TrafficCounts) -> None:
         super().__init__(address, user, tally)
-        self._published = 0
+        self._published_count = 0
         self._confirmed_up_to = 0
-        self._acknowledges = False
-        self._arriving_tag = 0
+        self._should_ack_deliveries = False
+        self._incoming_delivery_tag = 0
         """The tag of the delivery whose first body frame is next, or 0."""
 
     async def handshake(self) -> None:
         user, password = self.address.login or (self._user.client_id, "unchecked")
         self._write(methods.PROTOCOL)
-        await self._expect(_REPLY)
+        await self._expect_response(_REPLY)
         await self._call_method(
             "connection.start_ok",
             properties={"capabilities": _CAPABILITIES},
@@ -55,8 +55,8 @@ class AmqpConnection(LoadConnection):
 
     async def send(self, queue: Queue, values: Sequence[bytes], *, compress: bool = False) -> None:
         publish = methods.encode("basic.publish", key=queue.name.encode())
-        confirms = [self._expect(self._published + 1 + number) for number in range(len(values))]
-        self._published += len(values)
+        confirms = [self._expect_response(self._published_count + 1 + number) for number in range(len(values))]
+        self._published_count += len(values)
         self._write(
             b"".join(methods.content_frames(_CHANNEL, publish, _PERSISTENT, value, _FRAME_BYTES) for value in values)
         )
@@ -64,10 +64,10 @@ class AmqpConnection(LoadConnection):
             await confirm
 
     async def consume(self, queues: Sequence[Queue], offsets: dict[Queue, int], *, decode: bool) -> None:
-        self._acknowledges = True
+        self._should_ack_deliveries = True
         await self._call_method("basic.qos", count=PREFETCH)
         await self.request_backlog(queues)
-        await self._expect(_END)
+        await self._expect_response(_END)
 
     async def request_backlog(self, queues: Sequence[Queue]) -> None:
         for queue in queues:
@@ -75,7 +75,7 @@ class AmqpConnection(LoadConnection):
 
     async def hold(self, queue: Queue, until: float) -> None:
         await self.request_backlog([queue])
-        await self._expect(_END)
+        await self._expect_response(_END)
 
     def _send_method(self, method: str, /, **values: Any) -> None:
         channel = 0 if method.startswith("connection.") else _CHANNEL
@@ -83,9 +83,9 @@ class AmqpConnection(LoadConnection):
 
     def _call_method(self, method: str, /, **values: Any) -> asyncio.Future[Any]:
         self._send_method(method, **values)
-        return self._expect(_REPLY)
+        return self._expect_response(_REPLY)
 
-    def _parse(self, data: bytearray) -> int:
+    def _parse_frames(self, data: bytearray) -> int:
         at = 0
         while len(data) - at >= FRAME_OVERHEAD:
             kind, _, size = FRAME_HEAD.unpack_from(data, at)
@@ -93,26 +93,26 @@ class AmqpConnection(LoadConnection):
                 break
             if kind == METHOD:
                 self._on_method(*methods.decode(bytes(data[at + FRAME_HEAD.size : end - 1])))
-            elif kind == BODY and self._arriving_tag:
+            elif kind == BODY and self._incoming_delivery_tag:
                 self._tally.note_delivery(bytes(data[at + FRAME_HEAD.size : end - 1]))
-                if self._acknowledges:
-                    self._send_method("basic.ack", tag=self._arriving_tag)
-                self._arriving_tag = 0
+                if self._should_ack_deliveries:
+                    self._send_method("basic.ack", tag=self._incoming_delivery_tag)
+                self._incoming_delivery_tag = 0
             at = end
         return at
 
     def _on_method(self, name: str, values: Any) -> None:
         if name == "basic.deliver":
-            self._arriving_tag = values.tag
+            self._incoming_delivery_tag = values.tag
         elif name in ("basic.ack", "basic.nack"):
             first = self._confirmed_up_to + 1 if values.multiple else values.tag
             for tag in range(first, values.tag + 1):
-                self._resolve(tag, None if name == "basic.ack" else Rejected(name))
+                self._resolve_response(tag, None if name == "basic.ack" else Rejected(name))
             if first == self._confirmed_up_to + 1:
                 self._confirmed_up_to = max(self._confirmed_up_to, values.tag)
         elif name in ("connection.close", "channel.close"):
-            self._closed_by_broker(f"{name}: {values.text.decode(errors='replace')}")
+            self._on_closed_by_broker(f"{name}: {values.text.decode(errors='replace')}")
         elif name == "basic.cancel":
-            self._closed_by_broker("the broker cancelled a consumer")
+            self._on_closed_by_broker("the broker cancelled a consumer")
         elif name not in ("connection.blocked", "connection.unblocked"):
-            self._resolve(_REPLY, values)
+            self._resolve_response(_REPLY, values)

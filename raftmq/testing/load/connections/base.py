@@ -60,7 +60,7 @@ class Queue:
 
 
 @dataclass(slots=True)
-class Tally:
+class TrafficCounts:
     """What the clients of one user have seen."""
 
     acknowledged: set[int] = field(default_factory=set)
@@ -99,13 +99,13 @@ class LoadConnection(asyncio.Protocol, ABC):
 
     _transport: asyncio.Transport
 
-    def __init__(self, address: Address, user: User, tally: Tally) -> None:
+    def __init__(self, address: Address, user: User, tally: TrafficCounts) -> None:
         self.address = address
         self.end_reason = ""
         self._user = user
         self._tally = tally
-        self._unparsed = bytearray()
-        self._pending: dict[int, asyncio.Future[Any]] = {}
+        self._unparsed_bytes = bytearray()
+        self._pending_responses: dict[int, asyncio.Future[Any]] = {}
 
     @abstractmethod
     async def handshake(self) -> None: ...
@@ -130,7 +130,7 @@ class LoadConnection(asyncio.Protocol, ABC):
         """Lease messages without acknowledging them, until cancelled. Leases with a duration end at `until`."""
 
     @abstractmethod
-    def _parse(self, data: bytearray) -> int:
+    def _parse_frames(self, data: bytearray) -> int:
         """Handle the complete frames at the start of `data`, and return their length."""
 
     @property
@@ -143,7 +143,7 @@ class LoadConnection(asyncio.Protocol, ABC):
             (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
 
     def close(self) -> None:
-        self._end("the client closed the connection")
+        self._abort_and_fail_pending("the client closed the connection")
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -151,37 +151,37 @@ class LoadConnection(asyncio.Protocol, ABC):
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._closed_by_broker(str(error or "the broker closed the socket"))
+        self._on_closed_by_broker(str(error or "the broker closed the socket"))
 
     def data_received(self, data: bytes) -> None:
-        self._unparsed += data
-        del self._unparsed[: self._parse(self._unparsed)]
+        self._unparsed_bytes += data
+        del self._unparsed_bytes[: self._parse_frames(self._unparsed_bytes)]
 
-    def _closed_by_broker(self, reason: str) -> None:
+    def _on_closed_by_broker(self, reason: str) -> None:
         if not self.end_reason:
             self._tally.note_close(reason)
-            self._end(reason)
+            self._abort_and_fail_pending(reason)
 
-    def _end(self, reason: str) -> None:
+    def _abort_and_fail_pending(self, reason: str) -> None:
         self.end_reason = self.end_reason or reason
         if hasattr(self, "_transport"):
             self._transport.abort()
-        for key in list(self._pending):
-            self._resolve(key, Closed(reason))
+        for key in list(self._pending_responses):
+            self._resolve_response(key, Closed(reason))
 
     def _write(self, data: bytes) -> None:
         if not self._transport.is_closing():
             self._transport.write(data)
 
-    def _expect(self, key: int) -> asyncio.Future[Any]:
+    def _expect_response(self, key: int) -> asyncio.Future[Any]:
         """Return a future for the response that `key` identifies."""
         if self.end_reason:
             raise Closed(self.end_reason)
-        future = self._pending[key] = asyncio.get_running_loop().create_future()
+        future = self._pending_responses[key] = asyncio.get_running_loop().create_future()
         return future
 
-    def _resolve(self, key: int, result: object) -> None:
-        future = self._pending.pop(key, None)
+    def _resolve_response(self, key: int, result: object) -> None:
+        future = self._pending_responses.pop(key, None)
         if future is None or future.done():
             return
         if isinstance(result, Exception):

@@ -51,7 +51,7 @@ class GrpcConnection(Http2Connection):
         for queue in queues:
             subscription = broker_pb2.Subscription(topic=queue.name, partition=queue.partition, offset=0)
             request = broker_pb2.SubscribeRequest(subscription=subscription, bytes=2**30)
-            self._start("/raftmq.v1.Broker/Subscribe", request.SerializeToString())
+            self._start_stream("/raftmq.v1.Broker/Subscribe", request.SerializeToString())
 
     async def hold(self, queue: Queue, until: float) -> None:
         request = queue_pb2.ReceiveRequest(

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 import hpack
 
-from raftmq.testing.load.connections.base import Address, LoadConnection, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Rejected, TrafficCounts, User
 
 CALLS_MAX = 500
 """The number of concurrent calls on a connection, as in the Python client."""
@@ -45,20 +45,20 @@ class _Stream:
 
 
 class Http2Connection(LoadConnection):
-    def __init__(self, address: Address, user: User, tally: Tally) -> None:
+    def __init__(self, address: Address, user: User, tally: TrafficCounts) -> None:
         super().__init__(address, user, tally)
         self._calls = asyncio.Semaphore(CALLS_MAX)
         self._streams: dict[int, _Stream] = {}
-        self._sending: dict[int, _Stream] = {}
-        self._next_stream = 1
-        self._window = _DEFAULT_WINDOW
+        self._streams_with_unsent_data: dict[int, _Stream] = {}
+        self._next_stream_id = 1
+        self._send_window = _DEFAULT_WINDOW
         self._initial_window = _DEFAULT_WINDOW
         self._received_bytes = 0
-        self._settings_acknowledged = self._expect(0)
+        self._settings_acknowledged = self._expect_response(0)
 
     @property
     def has_room(self) -> bool:
-        return super().has_room and self._window > 0 and not self._calls.locked()
+        return super().has_room and self._send_window > 0 and not self._calls.locked()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface at once, because it must precede the acknowledgement of the server's settings."""
@@ -66,20 +66,22 @@ class Http2Connection(LoadConnection):
         self._write(_PREFACE)
         # Without a header table, each block of trailers can be decoded on its own.
         settings = _SETTING.pack(_HEADER_TABLE_SIZE, 0) + _SETTING.pack(_INITIAL_WINDOW_SIZE, _RECEIVE_WINDOW)
-        self._write(_frame(_SETTINGS, 0, 0, settings) + _frame(_WINDOW_UPDATE, 0, 0, _RECEIVE_WINDOW.to_bytes(4)))
+        self._write(
+            _encode_frame(_SETTINGS, 0, 0, settings) + _encode_frame(_WINDOW_UPDATE, 0, 0, _RECEIVE_WINDOW.to_bytes(4))
+        )
 
     async def handshake(self) -> None:
         await self._settings_acknowledged
 
     async def _call(self, path: str, request: bytes) -> bytes:
         async with self._calls:
-            response: bytes = await self._start(path, request)
+            response: bytes = await self._start_stream(path, request)
         return response
 
-    def _start(self, path: str, request: bytes) -> asyncio.Future[bytes]:
-        number = self._next_stream
-        self._next_stream += 2
-        response = self._expect(number)
+    def _start_stream(self, path: str, request: bytes) -> asyncio.Future[bytes]:
+        number = self._next_stream_id
+        self._next_stream_id += 2
+        response = self._expect_response(number)
         headers = {
             ":method": "POST",
             ":scheme": "http",
@@ -91,26 +93,28 @@ class Http2Connection(LoadConnection):
         }
         block = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in headers.items()).encode()
         stream = _Stream(memoryview(len(request).to_bytes(_MESSAGE_HEAD_BYTES) + request))
-        self._streams[number] = self._sending[number] = stream
-        self._write(_frame(_HEADERS, _END_HEADERS, number, block) + self._data_frames(number, stream))
+        self._streams[number] = self._streams_with_unsent_data[number] = stream
+        self._write(_encode_frame(_HEADERS, _END_HEADERS, number, block) + self._take_data_frames(number, stream))
         return response
 
-    def _data_frames(self, number: int, stream: _Stream) -> bytes:
+    def _take_data_frames(self, number: int, stream: _Stream) -> bytes:
         """Take as much of a stream's request as the windows allow."""
         frames = []
         while (
-            size := min(len(stream.unsent), _FRAME_BYTES, self._window, self._initial_window + stream.window_change)
+            size := min(
+                len(stream.unsent), _FRAME_BYTES, self._send_window, self._initial_window + stream.window_change
+            )
         ) > 0:
             flags = _END_STREAM if size == len(stream.unsent) else 0
-            frames.append(_frame(_DATA, flags, number, stream.unsent[:size]))
+            frames.append(_encode_frame(_DATA, flags, number, stream.unsent[:size]))
             stream.unsent = stream.unsent[size:]
             stream.window_change -= size
-            self._window -= size
+            self._send_window -= size
         if not stream.unsent:
-            del self._sending[number]
+            del self._streams_with_unsent_data[number]
         return b"".join(frames)
 
-    def _parse(self, data: bytearray) -> int:
+    def _parse_frames(self, data: bytearray) -> int:
         at = 0
         while len(data) - at >= _HEAD.size:
             length_and_kind, flags, number = _HEAD.unpack_from(data, at)
@@ -118,8 +122,10 @@ class Http2Connection(LoadConnection):
                 break
             self._on_frame(length_and_kind & 0xFF, flags, number, bytes(data[at + _HEAD.size : end]))
             at = end
-        if self._window > 0:
-            self._write(b"".join([self._data_frames(*sending) for sending in list(self._sending.items())]))
+        if self._send_window > 0:
+            self._write(
+                b"".join([self._take_data_frames(*sending) for sending in list(self._streams_with_unsent_data.items())])
+            )
         return at
 
     def _on_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
@@ -129,32 +135,32 @@ class Http2Connection(LoadConnection):
                 stream.received.append(payload)
             self._received_bytes += len(payload)
             if self._received_bytes > _RECEIVE_WINDOW // 2:
-                self._write(_frame(_WINDOW_UPDATE, 0, 0, self._received_bytes.to_bytes(4)))
+                self._write(_encode_frame(_WINDOW_UPDATE, 0, 0, self._received_bytes.to_bytes(4)))
                 self._received_bytes = 0
         elif stream and (kind == _RESET or (kind == _HEADERS and flags & _END_STREAM)):
             del self._streams[number]
-            if self._sending.pop(number, None) and kind != _RESET:
-                self._write(_frame(_RESET, 0, number, bytes(4)))
+            if self._streams_with_unsent_data.pop(number, None) and kind != _RESET:
+                self._write(_encode_frame(_RESET, 0, number, bytes(4)))
             if kind == _RESET:
-                self._resolve(number, Rejected(f"the stream was reset with code {int.from_bytes(payload)}"))
+                self._resolve_response(number, Rejected(f"the stream was reset with code {int.from_bytes(payload)}"))
             elif stream.received:
-                self._resolve(number, b"".join(stream.received)[_MESSAGE_HEAD_BYTES:])
+                self._resolve_response(number, b"".join(stream.received)[_MESSAGE_HEAD_BYTES:])
             else:
-                self._resolve(number, CallFailed(payload))
+                self._resolve_response(number, CallFailed(payload))
         elif kind == _WINDOW_UPDATE and stream:
             stream.window_change += int.from_bytes(payload)
         elif kind == _WINDOW_UPDATE and not number:
-            self._window += int.from_bytes(payload)
+            self._send_window += int.from_bytes(payload)
         elif kind == _SETTINGS and flags & _ACK:
-            self._resolve(0, None)
+            self._resolve_response(0, None)
         elif kind == _SETTINGS:
             self._initial_window = dict(_SETTING.iter_unpack(payload)).get(_INITIAL_WINDOW_SIZE, self._initial_window)
-            self._write(_frame(_SETTINGS, _ACK, 0, b""))
+            self._write(_encode_frame(_SETTINGS, _ACK, 0, b""))
         elif kind == _PING and not flags & _ACK:
-            self._write(_frame(_PING, _ACK, 0, payload))
+            self._write(_encode_frame(_PING, _ACK, 0, payload))
         elif kind == _GO_AWAY:
-            self._closed_by_broker(f"GOAWAY {payload[8:].decode(errors='replace')}")
+            self._on_closed_by_broker(f"GOAWAY {payload[8:].decode(errors='replace')}")
 
 
-def _frame(kind: int, flags: int, stream: int, payload: bytes | memoryview) -> bytes:
+def _encode_frame(kind: int, flags: int, stream: int, payload: bytes | memoryview) -> bytes:
     return _HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload

@@ -26,7 +26,7 @@ from raftmq.testing.load.connections.base import (
     LoadConnection,
     Queue,
     Rejected,
-    Tally,
+    TrafficCounts,
     User,
 )
 from raftmq.v1.types_pb2 import CODEC_ZSTD
@@ -59,13 +59,13 @@ class NotLeader(Rejected):
 class KafkaConnection(LoadConnection):
     is_log = True
 
-    def __init__(self, address: Address, user: User, tally: Tally) -> None:
+    def __init__(self, address: Address, user: User, tally: TrafficCounts) -> None:
         super().__init__(address, user, tally)
         self._correlation_id = 0
         self._batches: dict[Queue, bytes] = {}
         """The batches for the next Produce request."""
         self._batch_bytes = 0
-        self._produced: asyncio.Future[asyncio.Future[Any]] | None = None
+        self._next_produce_future: asyncio.Future[asyncio.Future[Any]] | None = None
 
     async def handshake(self) -> None:
         await self._call(ApiKey.API_VERSIONS)
@@ -74,7 +74,9 @@ class KafkaConnection(LoadConnection):
         """Create a topic that syncs each write to disk, as raftmq does."""
         configs = [{"name": "flush.messages", "value": "1"}]
         topic = {"name": name, "num_partitions": partitions, "replication_factor": replicas, "configs": configs}
-        _check((await self._call(ApiKey.CREATE_TOPICS, topics=[topic], timeout_ms=_TIMEOUT_MS)).topics[0])
+        _raise_for_error_code(
+            (await self._call(ApiKey.CREATE_TOPICS, topics=[topic], timeout_ms=_TIMEOUT_MS)).topics[0]
+        )
 
     async def delete(self, name: str) -> None:
         await self._call(ApiKey.DELETE_TOPICS, topic_names=[name], timeout_ms=_TIMEOUT_MS)
@@ -90,7 +92,7 @@ class KafkaConnection(LoadConnection):
             if partition.leader_id in nodes
         }
 
-    async def serves(self, queues: Sequence[Queue]) -> bool:
+    async def can_fetch_partitions(self, queues: Sequence[Queue]) -> bool:
         response = await self._fetch(queues, {})
         return not any(partition.error_code for topic in response.responses for partition in topic.partitions)
 
@@ -98,27 +100,29 @@ class KafkaConnection(LoadConnection):
         """Send a batch. As in Kafka's clients, concurrent batches for different partitions share a request."""
         if queue in self._batches or self._batch_bytes >= _REQUEST_BYTES:
             self._produce()
-        if self._produced is None:
-            self._produced = asyncio.get_running_loop().create_future()
+        if self._next_produce_future is None:
+            self._next_produce_future = asyncio.get_running_loop().create_future()
             asyncio.get_running_loop().call_soon(self._produce)
-        self._batches[queue] = _batch(values, compress=compress)
+        self._batches[queue] = _encode_record_batch(values, compress=compress)
         self._batch_bytes += len(self._batches[queue])
-        results = await asyncio.shield(await asyncio.shield(self._produced))
-        _check(results[queue.name, queue.partition])
+        results = await asyncio.shield(await asyncio.shield(self._next_produce_future))
+        _raise_for_error_code(results[queue.name, queue.partition])
 
     def _produce(self) -> None:
-        if self._produced is None:
+        if self._next_produce_future is None:
             return
         topics = defaultdict(list)
         for queue, batch in self._batches.items():
             topics[queue.name].append({"index": queue.partition, "records": batch})
         data = [{"name": name, "partition_data": partitions} for name, partitions in topics.items()]
         try:
-            self._produced.set_result(self._call(ApiKey.PRODUCE, acks=-1, timeout_ms=_TIMEOUT_MS, topic_data=data))
+            self._next_produce_future.set_result(
+                self._call(ApiKey.PRODUCE, acks=-1, timeout_ms=_TIMEOUT_MS, topic_data=data)
+            )
         except Closed as error:
-            self._produced.set_exception(error)
-            self._produced.exception()  # its senders may have been cancelled
-        self._produced = None
+            self._next_produce_future.set_exception(error)
+            self._next_produce_future.exception()  # its senders may have been cancelled
+        self._next_produce_future = None
         self._batches = {}
         self._batch_bytes = 0
 
@@ -126,10 +130,10 @@ class KafkaConnection(LoadConnection):
         by_place = {(queue.name, queue.partition): queue for queue in queues}
         while True:
             response = await self._fetch(queues, offsets)
-            _check(response)
+            _raise_for_error_code(response)
             for topic in response.responses:
                 for partition in topic.partitions:
-                    _check(partition)
+                    _raise_for_error_code(partition)
                     queue = by_place[topic.topic, partition.partition_index]
                     offsets[queue] = self._read(partition.records or b"", offsets.get(queue, 0), decode=decode)
 
@@ -146,10 +150,10 @@ class KafkaConnection(LoadConnection):
             response = await self._call(
                 ApiKey.SHARE_FETCH, share_session_epoch=epoch, topics=topics, **member, **limits
             )
-            _check(response)
+            _raise_for_error_code(response)
             partitions = [partition for topic in response.responses for partition in topic.partitions]
             for partition in partitions:
-                _check(partition)
+                _raise_for_error_code(partition)
                 self._read(partition.records, 0, decode=True)
             if not any(partition.records for partition in partitions):
                 await asyncio.sleep(0.1)
@@ -172,7 +176,9 @@ class KafkaConnection(LoadConnection):
             if (end := at + _LENGTH_FROM + length) > len(data):
                 break
             if decode:
-                for record in kafka_batch.record_set(data[at + kafka_batch.PREFIX_BYTES : end], last_delta + 1).records:
+                for record in kafka_batch.decode_record_set(
+                    data[at + kafka_batch.PREFIX_BYTES : end], last_delta + 1
+                ).records:
                     self._tally.note_delivery(record.value)
             else:
                 self._tally.deliveries += last_delta + 1
@@ -190,9 +196,9 @@ class KafkaConnection(LoadConnection):
             parts.append(b"\0")
         _codec(key)[0](fields, parts)
         self._write(b"".join([sum(map(len, parts)).to_bytes(4), *parts]))
-        return self._expect(tagged_id)
+        return self._expect_response(tagged_id)
 
-    def _parse(self, data: bytearray) -> int:
+    def _parse_frames(self, data: bytearray) -> int:
         at = 0
         while len(data) - at >= 8:
             size, tagged_id = struct.unpack_from(">ii", data, at)
@@ -208,7 +214,7 @@ class KafkaConnection(LoadConnection):
                     for topic in topics
                     for partition in topic.partition_responses
                 }
-            self._resolve(tagged_id, response)
+            self._resolve_response(tagged_id, response)
             at = end
         return at
 
@@ -224,13 +230,13 @@ def _is_flexible(key: ApiKey) -> bool:
     return APIS[key].is_flexible(_VERSIONS[key])
 
 
-def _check(result: Any) -> None:
+def _raise_for_error_code(result: Any) -> None:
     if result.error_code:
         text = f"Kafka error {result.error_code} {getattr(result, 'error_message', None) or ''}".rstrip()
         raise NotLeader(text) if result.error_code == _NOT_LEADER else Rejected(text)
 
 
-def _batch(values: Sequence[bytes], *, compress: bool) -> bytes:
+def _encode_record_batch(values: Sequence[bytes], *, compress: bool) -> bytes:
     """Encode a batch of records that have no keys and no headers."""
     parts: list[bytes] = []
     for delta, value in enumerate(values):
@@ -240,4 +246,4 @@ def _batch(values: Sequence[bytes], *, compress: bool) -> bytes:
     now_ms = int(time.time() * 1000)
     fixed = struct.pack(">hiqqqhii", _ZSTD * compress, len(values) - 1, now_ms, now_ms, -1, -1, -1, len(values))
     payload = fixed + records
-    return kafka_batch.write_prefix(0, -1, payload, crc32c(payload)) + payload
+    return kafka_batch.encode_batch_prefix(0, -1, payload, crc32c(payload)) + payload

@@ -11,7 +11,7 @@ from itertools import cycle
 from typing import Any
 
 from raftmq.protocols.sqs.attributes import ACCOUNT
-from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, LoadConnection, Queue, Rejected, TrafficCounts, User
 
 BATCH_MAX = 10
 _WAIT_S = 5
@@ -22,13 +22,13 @@ _RESPONSE = 0
 class SqsConnection(LoadConnection):
     is_pipelined = False
 
-    def __init__(self, address: Address, user: User, tally: Tally) -> None:
+    def __init__(self, address: Address, user: User, tally: TrafficCounts) -> None:
         super().__init__(address, user, tally)
-        self._turn = asyncio.Lock()
+        self._request_lock = asyncio.Lock()
 
     @property
     def has_room(self) -> bool:
-        return not self._turn.locked()
+        return not self._request_lock.locked()
 
     async def handshake(self) -> None:
         """Do nothing, because HTTP has no handshake."""
@@ -38,7 +38,7 @@ class SqsConnection(LoadConnection):
 
     async def send(self, queue: Queue, values: Sequence[bytes], *, compress: bool = False) -> None:
         entries = [{"Id": str(number), "MessageBody": value.decode()} for number, value in enumerate(values)]
-        response = await self._call("SendMessageBatch", QueueUrl=self._url(queue), Entries=entries)
+        response = await self._call("SendMessageBatch", QueueUrl=self._queue_url(queue), Entries=entries)
         if failed := response.get("Failed"):
             raise Rejected(failed[0])
 
@@ -46,11 +46,11 @@ class SqsConnection(LoadConnection):
         for queue in cycle(queues):
             if handles := await self._receive(queue):
                 entries = [{"Id": str(number), "ReceiptHandle": handle} for number, handle in enumerate(handles)]
-                await self._call("DeleteMessageBatch", QueueUrl=self._url(queue), Entries=entries)
+                await self._call("DeleteMessageBatch", QueueUrl=self._queue_url(queue), Entries=entries)
 
     async def request_backlog(self, queues: Sequence[Queue]) -> None:
         for queue in queues:
-            self._request("ReceiveMessage", QueueUrl=self._url(queue), MaxNumberOfMessages=BATCH_MAX)
+            self._request("ReceiveMessage", QueueUrl=self._queue_url(queue), MaxNumberOfMessages=BATCH_MAX)
 
     async def hold(self, queue: Queue, until: float) -> None:
         while True:
@@ -60,7 +60,7 @@ class SqsConnection(LoadConnection):
         """Return the receipt handles of the next messages."""
         response = await self._call(
             "ReceiveMessage",
-            QueueUrl=self._url(queue),
+            QueueUrl=self._queue_url(queue),
             MaxNumberOfMessages=BATCH_MAX,
             WaitTimeSeconds=_WAIT_S,
             **options,
@@ -70,13 +70,13 @@ class SqsConnection(LoadConnection):
             self._tally.note_delivery(message["Body"].encode())
         return [message["ReceiptHandle"] for message in messages]
 
-    def _url(self, queue: Queue) -> str:
+    def _queue_url(self, queue: Queue) -> str:
         return f"http://{self.address.host}:{self.address.port}/{ACCOUNT}/{queue.name}"
 
     async def _call(self, action: str, **parameters: object) -> Any:
-        async with self._turn:
+        async with self._request_lock:
             self._request(action, **parameters)
-            return json.loads(await self._expect(_RESPONSE))
+            return json.loads(await self._expect_response(_RESPONSE))
 
     def _request(self, action: str, **parameters: object) -> None:
         body = json.dumps(parameters)
@@ -85,7 +85,7 @@ class SqsConnection(LoadConnection):
             f"Content-Type: application/x-amz-json-1.0\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
         )
 
-    def _parse(self, data: bytearray) -> int:
+    def _parse_frames(self, data: bytearray) -> int:
         at = 0
         while (head_end := data.find(b"\r\n\r\n", at)) >= 0:
             head = bytes(data[at:head_end])
@@ -93,6 +93,6 @@ class SqsConnection(LoadConnection):
             if (end := head_end + 4 + (int(length[1]) if length else 0)) > len(data):
                 break
             body = bytes(data[head_end + 4 : end])
-            self._resolve(_RESPONSE, body if head.startswith(b"HTTP/1.1 200") else Rejected(body.decode()))
+            self._resolve_response(_RESPONSE, body if head.startswith(b"HTTP/1.1 200") else Rejected(body.decode()))
             at = end
         return at

@@ -37,7 +37,7 @@ def damage_a_file(node: SimNode, others: Iterable[SimNode], rng: Random) -> bool
             else:
                 files.lose(name)
             node.logs.reader.forget(name)
-            node.was_damaged()
+            node.mark_damaged()
             return True
     return False
 

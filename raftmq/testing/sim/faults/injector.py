@@ -23,10 +23,10 @@ from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.testing.sim.faults.file_damage import damage_a_file
 from raftmq.testing.sim.faults.lost_entries import LostEntries
 from raftmq.testing.sim.scenarios.overload import Overload
-from raftmq.testing.sim.scenarios.scenario_generator import KINDS, Step
+from raftmq.testing.sim.scenarios.scenario_generator import KINDS, ScheduledFault
 from raftmq.testing.sim.world.disk import DiskSpeed
 from raftmq.testing.sim.world.memory_store import Disk
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 from raftmq.testing.sim.world.process import TURN_MICROS
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster
 
 SLOW_READ = (20_000, 200_000)
-_CUTS = (Cut.DROP, Cut.HOLD, Cut.REFUSE, Cut.DROP)
+_CUTS = (CutMode.DROP, CutMode.HOLD, CutMode.REFUSE, CutMode.DROP)
 
 
 class Faults:
@@ -49,23 +49,23 @@ class Faults:
         self._healed = False
         self._fast = cluster.network.conditions.latency
         self._lost_entries = LostEntries(cluster)
-        self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in KINDS}
+        self._does: dict[str, Callable[[ScheduledFault], bool]] = {kind: getattr(self, f"_{kind}") for kind in KINDS}
 
-    def schedule(self, steps: Sequence[Step]) -> None:
+    def schedule(self, steps: Sequence[ScheduledFault]) -> None:
         for step in steps:
             self._agenda.after(step.at, self._begin, step)
 
-    def _begin(self, step: Step) -> None:
+    def _begin(self, step: ScheduledFault) -> None:
         if not self._healed and self._does[step.kind](step):
             self.fired[step.kind] += 1
-            self._cluster.note("fault", f"{step.kind} {step.length} {step.picks}")
+            self._cluster.trace_event("fault", f"{step.kind} {step.length} {step.picks}")
 
     def heal(self) -> None:
         """End all faults: restore the links, reset the clock rates, and start every process."""
         self._healed = True
         self._network.heal_all()
         self._network.conditions.latency = self._fast
-        unruly = self._network.conditions.is_unruly
+        unruly = self._network.conditions.has_peer_message_faults
         self._network.conditions.disable_faults()
         for node in self._nodes:
             node.speed.hung = node.speed.full = False
@@ -86,11 +86,11 @@ class Faults:
             elif node.process.is_paused:
                 node.process.resume()
             else:
-                node.process.rearm()
+                node.process.reschedule_timer()
             if node.process is not None and node.process.links is not None:
                 node.process.post(node.process.links.redial_all_now)
         if unruly:
-            self._network.reset_all()
+            self._network.reset_all_streams()
 
     def _later(self, delay: int, call: Callable[..., None], *args: object) -> None:
         """Schedule a call, which is skipped if all faults have been healed by then."""
@@ -105,7 +105,7 @@ class Faults:
     def _some_node(self, pick: int) -> SimNode:
         return self._nodes[pick % len(self._nodes)]
 
-    def _victim(self, step: Step) -> SimNode:
+    def _victim(self, step: ScheduledFault) -> SimNode:
         """Choose a node, preferring the leader of a Raft group."""
         if step.picks[1] % 3:
             leader = self._leader(step.picks[0])
@@ -131,7 +131,7 @@ class Faults:
         start = pick % len(nodes)
         return [nodes[(start + step) % len(nodes)] for step in range(size)]
 
-    def _stop(self, node: SimNode, step: Step, *, power: bool) -> bool:
+    def _stop(self, node: SimNode, step: ScheduledFault, *, power: bool) -> bool:
         if node.process is None:
             return False
         node.kill(silently=power and bool(step.picks[2] & 1))
@@ -139,24 +139,24 @@ class Faults:
             node.store.crash(self._rng if step.picks[2] & 2 else None)
         else:
             node.store.kill()
-        self._later(step.length, self._cluster.start_again, node)
+        self._later(step.length, self._cluster.restart_if_stopped, node)
         return True
 
     # -- disks -------------------------------------------------------------------------------------------------------
 
-    def _slow_disk(self, step: Step) -> bool:
+    def _slow_disk(self, step: ScheduledFault) -> bool:
         node = self._victim(step)
         node.speed.sync = (10_000, 20_000 + step.picks[2] * 10)
         self._later(step.length, setattr, node.speed, "sync", self._cluster.plan.sync)
         return True
 
-    def _hung_disk(self, step: Step) -> bool:
+    def _hung_disk(self, step: ScheduledFault) -> bool:
         node = self._victim(step)
         node.speed.hung = True
         self._later(step.length, setattr, node.speed, "hung", False)
         return True
 
-    def _stalled_write(self, step: Step) -> bool:
+    def _stalled_write(self, step: ScheduledFault) -> bool:
         """Simulate a RocksDB write stall, or a full disk on which all writes wait for free space."""
         node = self._victim(step)
         if step.picks[2] & 1:
@@ -166,14 +166,14 @@ class Faults:
         self._later(step.length, setattr, node.speed, "full", False)
         return True
 
-    def _failed_write(self, step: Step) -> bool:
+    def _failed_write(self, step: ScheduledFault) -> bool:
         node = self._victim(step)
         if node.process is None:
             return False
         node.store.fail_next_write()
         return True
 
-    def _failed_sync(self, step: Step) -> bool:
+    def _failed_sync(self, step: ScheduledFault) -> bool:
         node = self._victim(step)
         if node.process is None:
             return False
@@ -187,23 +187,23 @@ class Faults:
         """Crash a node whose write or sync failed, and schedule its restart. Unsynced data may or may not survive."""
         node.kill()
         node.store.crash(self._rng)
-        self._agenda.after(self._rng.randint(50_000, 500_000), self._cluster.start_again, node)
+        self._agenda.after(self._rng.randint(50_000, 500_000), self._cluster.restart_if_stopped, node)
 
-    def _lost_tail(self, step: Step) -> bool:
+    def _lost_tail(self, step: ScheduledFault) -> bool:
         """Cut a node's power, and make its disk lose the last few write batches although they were synced."""
         node = self._some_node(step.picks[0])
         if not self._may_lose(node):
             return False
         leader = self._leader(step.picks[0])
-        if not node.lose_tail(1 + step.picks[1] % 20):
+        if not node.lose_synced_writes(1 + step.picks[1] % 20):
             return False
-        self._later(step.length, self._cluster.start_again, node)
+        self._later(step.length, self._cluster.restart_if_stopped, node)
         if step.picks[2] & 8 and leader is not None and leader is not node:
             # The remaining nodes now need the node that lost data for a majority.
-            self._stop(leader, Step(0, "kill", 4 * step.length, step.picks), power=False)
+            self._stop(leader, ScheduledFault(0, "kill", 4 * step.length, step.picks), power=False)
         return True
 
-    def _trap(self, step: Step) -> bool:
+    def _trap(self, step: ScheduledFault) -> bool:
         """Cut a node's power at a critical point: between a write and its sync, or between the sync and the response.
 
         It restarts immediately or after a delay.
@@ -222,7 +222,7 @@ class Faults:
             if left >= 0:
                 return False
             length = step.length if step.picks[2] & 4 else 1_000
-            self._stop(process.node, Step(0, "trap", length, step.picks), power=True)
+            self._stop(process.node, ScheduledFault(0, "trap", length, step.picks), power=True)
             return True
 
         process.driver.trap = dies
@@ -230,7 +230,7 @@ class Faults:
 
     def _any_replica_suspect(self) -> bool:
         return any(
-            node.is_put_back or node.is_missed or any(row.suspect for row in node.durable.rows.values())
+            node.is_put_back or node.has_unrecovered_replica or any(row.suspect for row in node.durable.rows.values())
             for node in self._nodes
         )
 
@@ -243,7 +243,7 @@ class Faults:
             node.process is not None and not self._any_replica_suspect() and self._cluster.plan.replication_factor >= 3
         )
 
-    def _torn_write(self, step: Step) -> bool:
+    def _torn_write(self, step: ScheduledFault) -> bool:
         """Cut the power during a write.
 
         Unsynced batches survive up to the torn one, which the next start truncates along with everything after it.
@@ -253,40 +253,44 @@ class Faults:
             return False
         node.kill(silently=bool(step.picks[2] & 1))
         node.store.crash(torn=step.picks[1])
-        self._later(step.length, self._cluster.start_again, node)
+        self._later(step.length, self._cluster.restart_if_stopped, node)
         return True
 
-    def _corrupt_log(self, step: Step) -> bool:
+    def _corrupt_log(self, step: ScheduledFault) -> bool:
         """Imitate a flipped bit in the synced part of the write-ahead log, by cutting the power and losing its last
         batches.
 
         A real recovery silently stops at such damage, and only the sync checkpoint reveals the loss.
         """
         node = self._some_node(step.picks[0])
-        if not self._may_lose(node) or not node.lose_tail(1 + step.picks[1] % 64):
+        if not self._may_lose(node) or not node.lose_synced_writes(1 + step.picks[1] % 64):
             return False
-        self._later(step.length, self._cluster.start_again, node)
+        self._later(step.length, self._cluster.restart_if_stopped, node)
         return True
 
-    def _rotten_log(self, step: Step) -> bool:
+    def _rotten_log(self, step: ScheduledFault) -> bool:
         """Make a synced entry permanently unreadable.
 
         Once the node finds it, at its next start or later, it repairs the file or rebuilds the replica.
         """
         node = self._some_node(step.picks[0])
-        if node.process is None or self._any_replica_suspect() or not node.rot(step.picks[1], step.picks[2]):
+        if (
+            node.process is None
+            or self._any_replica_suspect()
+            or not node.kill_and_corrupt_entry(step.picks[1], step.picks[2])
+        ):
             return False
-        self._later(step.length, self._cluster.start_again, node)
+        self._later(step.length, self._cluster.restart_if_stopped, node)
         return True
 
-    def _rotten_files(self, step: Step) -> bool:
+    def _rotten_files(self, step: ScheduledFault) -> bool:
         """Damage a segment file of a running node. This may hit all nodes at once, but never the last intact copy."""
         node = self._victim(step)
         if any(other.is_put_back for other in self._nodes):
             return False
         return damage_a_file(node, (other for other in self._nodes if other is not node), Random(repr(step.picks)))
 
-    def _read_errors(self, step: Step) -> bool:
+    def _read_errors(self, step: ScheduledFault) -> bool:
         """Make some or all reads of segment files fail for a while, on one node or on all. The files stay intact."""
         if self._cluster.plan.segments is None:
             return False
@@ -296,17 +300,19 @@ class Faults:
             self._later(step.length, setattr, files, "read_error_rate", 0.0)
         return True
 
-    def _lost_entry(self, step: Step) -> bool:
+    def _lost_entry(self, step: ScheduledFault) -> bool:
         """Destroy every copy of an entry, once the nodes have had time to store their state."""
 
         def destroy() -> None:
-            self._cluster.checker.states["entries lost everywhere"] += self._lost_entries.destroy(Random(repr(step)))
+            self._cluster.checker.states["entries lost everywhere"] += self._lost_entries.corrupt_all_copies(
+                Random(repr(step))
+            )
 
         self._lost_entries.prepare()
         self._later(step.length, destroy)
         return True
 
-    def _old_copy(self, step: Step) -> bool:
+    def _old_copy(self, step: ScheduledFault) -> bool:
         """Copy a node's disk, restart the node, and later roll the disk back to that copy, as a restored VM snapshot
         would.
 
@@ -320,7 +326,7 @@ class Faults:
         self._later(step.length + 1_000, self._put_back, node, copy, step)
         return True
 
-    def _put_back(self, node: SimNode, copy: Disk, step: Step) -> None:
+    def _put_back(self, node: SimNode, copy: Disk, step: ScheduledFault) -> None:
         others = [other for other in self._nodes if other is not node]
         if (
             node.process is None
@@ -330,13 +336,13 @@ class Faults:
             return  # the rollback would be undetectable
         node.put_back(copy)
         self._cluster.checker.states["disks put back"] += 1
-        self._later(step.picks[1] * 4, self._cluster.start_again, node)
+        self._later(step.picks[1] * 4, self._cluster.restart_if_stopped, node)
         if step.picks[2] & 8:
             # The remaining nodes now need the node that lost data for a majority.
             down = others[step.picks[2] % len(others)]
-            self._stop(down, Step(0, "kill", 4 * step.length, step.picks), power=False)
+            self._stop(down, ScheduledFault(0, "kill", 4 * step.length, step.picks), power=False)
 
-    def _corrupt_read(self, step: Step) -> bool:
+    def _corrupt_read(self, step: ScheduledFault) -> bool:
         """Corrupt the next read.
 
         A replica halts until its process restarts, a reader gets DATA_LOSS, and the corrupt data is never served.
@@ -347,7 +353,7 @@ class Faults:
         node.store.corrupt_next_read(step.picks[1])
         return True
 
-    def _slow_reads(self, step: Step) -> bool:
+    def _slow_reads(self, step: ScheduledFault) -> bool:
         node = self._victim(step)
         fast = node.speed.read
         node.speed.read = SLOW_READ
@@ -356,29 +362,29 @@ class Faults:
 
     # -- processes ---------------------------------------------------------------------------------------------------
 
-    def _kill(self, step: Step) -> bool:
+    def _kill(self, step: ScheduledFault) -> bool:
         return self._stop(self._victim(step), step, power=False)
 
-    def _power(self, step: Step) -> bool:
+    def _power(self, step: ScheduledFault) -> bool:
         return self._stop(self._victim(step), step, power=True)
 
-    def _kill_many(self, step: Step, *, power: bool = False) -> bool:
+    def _kill_many(self, step: ScheduledFault, *, power: bool = False) -> bool:
         """Kill a majority of the nodes, or all of them."""
         count = len(self._nodes) if step.picks[1] & 1 else len(self._nodes) // 2 + 1
         start = step.picks[0] % len(self._nodes)
         nodes = [self._nodes[(start + offset) % len(self._nodes)] for offset in range(count)]
         return sum(self._stop(node, step, power=power) for node in nodes) > 0
 
-    def _power_many(self, step: Step) -> bool:
+    def _power_many(self, step: ScheduledFault) -> bool:
         return self._kill_many(step, power=True)
 
-    def _crash_loop(self, step: Step) -> bool:
+    def _crash_loop(self, step: ScheduledFault) -> bool:
         """Kill a node repeatedly, even while it recovers."""
         node = self._some_node(step.picks[0])
         gap = step.length // 8 + 5_000
 
         def once(left: int) -> None:
-            short = Step(0, "power", gap // 2, step.picks)
+            short = ScheduledFault(0, "power", gap // 2, step.picks)
             self._stop(node, short, power=bool(step.picks[1] & 1))
             if left:
                 self._later(gap, once, left - 1)
@@ -386,13 +392,13 @@ class Faults:
         once(4)
         return True
 
-    def _pause(self, step: Step) -> bool:
+    def _pause(self, step: ScheduledFault) -> bool:
         return self._freeze(self._victim(step), step)
 
-    def _pause_many(self, step: Step) -> bool:
+    def _pause_many(self, step: ScheduledFault) -> bool:
         return sum(self._freeze(node, step) for node in self._nodes) > 0
 
-    def _freeze(self, node: SimNode, step: Step) -> bool:
+    def _freeze(self, node: SimNode, step: ScheduledFault) -> bool:
         process = node.process
         if process is None or process.is_paused:
             return False
@@ -401,7 +407,7 @@ class Faults:
         self._later(step.length, process.resume)
         return True
 
-    def _starved(self, step: Step) -> bool:
+    def _starved(self, step: ScheduledFault) -> bool:
         """Starve one node or all of them of CPU time for a long period."""
         rng = Random(f"starved {step.picks}")
         nodes = self._nodes if step.picks[0] % 4 else [self._victim(step)]
@@ -424,28 +430,28 @@ class Faults:
             wait(node)
         return True
 
-    def _overloaded(self, step: Step) -> bool:
+    def _overloaded(self, step: ScheduledFault) -> bool:
         """Simulate a long CPU overload on all machines, which delays every event loop iteration."""
         Overload(self._cluster, step.picks[0]).begin(step.length)
         return True
 
     # -- links -------------------------------------------------------------------------------------------------------
 
-    def _cut(self, pairs: Sequence[tuple[int, int]], step: Step) -> bool:
+    def _cut(self, pairs: Sequence[tuple[int, int]], step: ScheduledFault) -> bool:
         how = _CUTS[step.picks[2] % len(_CUTS)]
-        pairs = [pair for pair in pairs if pair[0] != pair[1] and self._network.is_cut(*pair) is None]
+        pairs = [pair for pair in pairs if pair[0] != pair[1] and self._network.find_cut(*pair) is None]
         for source, target in pairs:
             self._network.cut(source, target, how)
         for source, target in pairs:
             self._later(step.length, self._network.heal, source, target)
         return bool(pairs)
 
-    def _split(self, left: Sequence[SimNode], step: Step) -> bool:
+    def _split(self, left: Sequence[SimNode], step: ScheduledFault) -> bool:
         numbers = {node.number for node in left}
         others = [node.number for node in self._nodes if node.number not in numbers]
         return self._cut([pair for a in sorted(numbers) for b in others for pair in ((a, b), (b, a))], step)
 
-    def _isolate(self, step: Step) -> bool:
+    def _isolate(self, step: ScheduledFault) -> bool:
         """Isolate a node.
 
         Its clock may also be slowed, so that it keeps leading after the others have elected a new leader.
@@ -455,7 +461,7 @@ class Faults:
             self._run_clock(victim, 500, step.length)
         return self._split([victim], step)
 
-    def _deposed(self, step: Step) -> bool:
+    def _deposed(self, step: ScheduledFault) -> bool:
         """Cut a leader off from its peers but not from clients, and almost stop its clock.
 
         It believes that it leads long after the others have elected a new leader.
@@ -468,10 +474,10 @@ class Faults:
         self._run_clock(leader, 50, step.length)
         return self._split([leader], step)
 
-    def _halves(self, step: Step) -> bool:
+    def _halves(self, step: ScheduledFault) -> bool:
         return self._split(self._minority(step.picks[0]), step)
 
-    def _one_way(self, step: Step) -> bool:
+    def _one_way(self, step: ScheduledFault) -> bool:
         """Cut a node's links in one direction only."""
         victim = self._victim(step).number
         others = [node.number for node in self._nodes]
@@ -479,12 +485,12 @@ class Faults:
             return self._cut([(victim, other) for other in others], step)
         return self._cut([(other, victim) for other in others], step)
 
-    def _one_link(self, step: Step) -> bool:
+    def _one_link(self, step: ScheduledFault) -> bool:
         a = self._some_node(step.picks[0]).number
         b = self._some_node(step.picks[1]).number
         return self._cut([(a, b)] if step.picks[0] & 16 else [(a, b), (b, a)], step)
 
-    def _bridge(self, step: Step) -> bool:
+    def _bridge(self, step: ScheduledFault) -> bool:
         """Split the cluster into two sides that are connected through only one node."""
         nodes = self._nodes
         bridge = step.picks[0] % len(nodes)
@@ -493,39 +499,39 @@ class Faults:
         right = rest[len(rest) // 2 :]
         return self._cut([pair for a in left for b in right for pair in ((a, b), (b, a))], step)
 
-    def _ring(self, step: Step) -> bool:
+    def _ring(self, step: ScheduledFault) -> bool:
         """Cut the link from each node to the next one, in that direction only."""
         numbers = [node.number for node in self._nodes]
         return self._cut([(a, numbers[(i + 1) % len(numbers)]) for i, a in enumerate(numbers)], step)
 
-    def _flapping(self, step: Step) -> bool:
+    def _flapping(self, step: ScheduledFault) -> bool:
         """Cut and restore a link at about the period of an election."""
         a = self._some_node(step.picks[0]).number
         b = self._some_node(step.picks[0] + 1).number
         period = max(20_000, self._cluster.plan.election_ms * (200 + step.picks[1] % 1200))
 
         def flap(left: int) -> None:
-            self._cut([(a, b), (b, a)], Step(0, "flap", period // 2, step.picks))
+            self._cut([(a, b), (b, a)], ScheduledFault(0, "flap", period // 2, step.picks))
             if left:
                 self._later(period, flap, left - 1)
 
         flap(4)
         return a != b
 
-    def _cut_client(self, step: Step) -> bool:
+    def _cut_client(self, step: ScheduledFault) -> bool:
         """Cut a client off from a node, which may be the leader that it knows."""
         clients = sorted(self._cluster.clients)
         if not clients:
             return False
         return self._cut([(clients[step.picks[0] % len(clients)], self._victim(step).number)], step)
 
-    def _slow_network(self, step: Step) -> bool:
+    def _slow_network(self, step: ScheduledFault) -> bool:
         conditions = self._network.conditions
         conditions.latency = (1_000, 5_000 + step.picks[0] % (self._cluster.plan.election_ms * 600))
         self._later(step.length, setattr, conditions, "latency", self._fast)
         return True
 
-    def _lossy_calls(self, step: Step) -> bool:
+    def _lossy_calls(self, step: ScheduledFault) -> bool:
         conditions = self._network.conditions
         usual = self._cluster.plan.conditions.call_loss
         conditions.call_loss = 0.3
@@ -534,7 +540,7 @@ class Faults:
 
     # -- clocks, leaders ---------------------------------------------------------------------------------------------
 
-    def _clock_rate(self, step: Step) -> bool:
+    def _clock_rate(self, step: ScheduledFault) -> bool:
         self._run_clock(self._victim(step), 500 + step.picks[2] % 1500, step.length)
         return True
 
@@ -543,25 +549,25 @@ class Faults:
         def run_at(rate: int) -> None:
             node.clock.set_rate(rate)
             if node.process is not None:
-                node.process.rearm()
+                node.process.reschedule_timer()
 
         run_at(per_mille)
         self._later(length, run_at, node.clock_rate)
 
-    def _clock_jump(self, step: Step) -> bool:
+    def _clock_jump(self, step: ScheduledFault) -> bool:
         """Advance the monotonic clock as after a suspend, so that all timers are due at once."""
         node = self._victim(step)
         node.clock.jump(self._cluster.plan.election_ms * (100 + step.picks[1] % 3_000))
         if node.process is not None:
-            node.process.rearm()
+            node.process.reschedule_timer()
         return True
 
-    def _wall_jump(self, step: Step) -> bool:
+    def _wall_jump(self, step: ScheduledFault) -> bool:
         delta = (step.picks[1] - 32_768) * 220
         self._victim(step).clock.jump_wall(delta)
         return True
 
-    def _orphaned_install(self, step: Step) -> bool:
+    def _orphaned_install(self, step: ScheduledFault) -> bool:
         """Depose the leader soon after a replica next requests a snapshot, by a leadership transfer, a crash or a
         network partition."""
         assemblies = self._cluster.node_cores
@@ -575,7 +581,7 @@ class Faults:
             node_core.ordered = on_ordered
         return bool(assemblies)
 
-    def _orphaned_end(self, step: Step) -> bool:
+    def _orphaned_end(self, step: ScheduledFault) -> bool:
         """Depose the transaction coordinator soon after its next commit or abort decision, so that its successor must
         notify the partitions."""
         assemblies = self._cluster.node_cores
@@ -589,7 +595,7 @@ class Faults:
             node_core.decided = on_decided
         return bool(assemblies)
 
-    def _late_ends(self, step: Step) -> bool:
+    def _late_ends(self, step: ScheduledFault) -> bool:
         """Start to redeliver transaction coordinators' commit and abort messages to partition leaders, each after a
         random delay of at most ``step.length``.
 
@@ -608,7 +614,7 @@ class Faults:
             node_core.told = lambda end: self._later(1 + rng.randrange(step.length), again, end)
         return bool(assemblies)
 
-    def _orphan(self, step: Step, group: GroupId) -> None:
+    def _orphan(self, step: ScheduledFault, group: GroupId) -> None:
         leaders = [node for node in self._nodes if node.node_core is not None and node.node_core.replicas.leads(group)]
         for leader in leaders:
             if step.picks[0] % 6 < 4:
@@ -618,7 +624,7 @@ class Faults:
             else:
                 self._split([leader], replace(step, length=3_000 * self._cluster.plan.election_ms))
 
-    def _transfer(self, step: Step) -> bool:
+    def _transfer(self, step: ScheduledFault) -> bool:
         node = self._leader(step.picks[0])
         if node is None or node.node_core is None:
             return False
@@ -634,7 +640,7 @@ class Faults:
             try:
                 node_core.replicas.transfer(group, None)
             except RaftmqError as error:
-                self._cluster.note("fault", f"transfer refused {error.reason}")
+                self._cluster.trace_event("fault", f"transfer refused {error.reason}")
 
         node.process.post(transfer)
         return True

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.client.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
-from raftmq.core.state_machine_factory import machine_of
+from raftmq.core.state_machine_factory import new_machine_for_group
 from raftmq.errors import RaftmqError
 from raftmq.node.backup.entry_copies import newest_first
 from raftmq.node.io_interfaces import StorageError
@@ -41,7 +41,7 @@ class LostEntries:
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
-        self._destroyed: dict[GroupId, set[int]] = {}
+        self._destroyed_offsets: dict[GroupId, set[int]] = {}
         """The offsets of the records that have no copy left."""
 
     def prepare(self) -> None:
@@ -50,7 +50,7 @@ class LostEntries:
             if node.process is not None and node.node_core is not None:
                 node.process.post(node.core.replicas.flush_state)
 
-    def destroy(self, rng: Random) -> bool:
+    def corrupt_all_copies(self, rng: Random) -> bool:
         """Flip a bit in every copy of one entry. Return False if there is no suitable entry."""
         nodes = list(self._cluster.nodes.values())
         for node in nodes:
@@ -69,10 +69,10 @@ class LostEntries:
                 for node, segments in zip(holders, intact, strict=True):
                     _flip_a_bit(node, group, index, segments[index], rng)
                 entry = self._cluster.checker.histories.for_group(group).entry(index)
-                if not self._destroyed:
+                if not self._destroyed_offsets:
                     process, client = self._cluster.client("operator")
                     self._cluster.spawn(process, self._follow_alerts(client, rng))
-                self._destroyed.setdefault(group, set()).update(range(entry.base_offset, entry.next_offset))
+                self._destroyed_offsets.setdefault(group, set()).update(range(entry.base_offset, entry.next_offset))
                 return True
         return False
 
@@ -81,12 +81,12 @@ class LostEntries:
         await retry_until_done(client.__aenter__)
         while True:
             await asyncio.sleep(ALERT_INTERVAL_S)
-            for group, partition, offsets in list(self._advice()):
-                assert self._destroyed.get(group, set()).issuperset(offsets), (
+            for group, partition, offsets in list(self._losses_named_by_alerts()):
+                assert self._destroyed_offsets.get(group, set()).issuperset(offsets), (
                     f"an alert advises giving up the offsets {offsets[0]} to {offsets[-1]} of {partition}, although "
                     "some of them had an intact copy"
                 )
-                remedy = self._restore if rng.random() < BACKUP_SHARE else self._give_up
+                remedy = self._restore if rng.random() < BACKUP_SHARE else self._give_up_records
                 with suppress(RaftmqError):
                     await remedy(client, group, partition, offsets)
 
@@ -98,14 +98,14 @@ class LostEntries:
             restored = await client.cluster.restore_lost_records(*partition, copies, timeout_ms=TIMEOUT_MS)
             self._cluster.checker.states["lost records restored"] += restored
 
-    async def _give_up(self, client: Client, group: GroupId, partition: Partition, offsets: range) -> None:
+    async def _give_up_records(self, client: Client, group: GroupId, partition: Partition, offsets: range) -> None:
         checker = self._cluster.checker
         checker.histories.for_group(group).given_up.append(offsets)
         checker.oracle.record.given_up.setdefault(partition_name(partition), set()).update(offsets)
         given_up = await client.cluster.give_up_lost_records(*partition, offsets[0], offsets[-1], timeout_ms=TIMEOUT_MS)
         checker.states["lost records given up"] += given_up
 
-    def _advice(self) -> Iterator[tuple[GroupId, Partition, range]]:
+    def _losses_named_by_alerts(self) -> Iterator[tuple[GroupId, Partition, range]]:
         """Yield the records that the alerts of the running nodes advise giving up."""
         for core in filter(None, (node.node_core for node in self._cluster.nodes.values())):
             alerts = damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)
@@ -119,8 +119,8 @@ def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Se
     row = node.durable.rows[group]
     segments = dict[LogIndex, Segment]()
     with suppress(StorageError):
-        with node.store.intact():
-            applied = load_machine(machine_of, row, node.store).applied_index
+        with node.store.bypassing_faults():
+            applied = load_machine(new_machine_for_group, row, node.store).applied_index
         for segment in node.logs.catalog.get(row.generation):
             node.read_as_stored(row.generation, LogIndex(segment.first_index), LogIndex(segment.next_index - 1))
             indexes = range(max(segment.first_index, row.raft_start), min(segment.next_index, applied + 1))
@@ -135,6 +135,6 @@ def _flip_a_bit(node: SimNode, group: GroupId, index: LogIndex, segment: Segment
     name = file_name(generation, segment.number)
     node.store.disk.files.damage(name, rng.choice((entry.row, entry.payload)) or entry.row, rng.randrange(1 << 16))
     node.logs.reader.forget(name)
-    node.was_damaged()
+    node.mark_damaged()
     if node.node_core is not None and (replica := node.core.replicas.group(group)) is not None:
         replica.trim_tail(0)

@@ -20,7 +20,7 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.reassignment_driver import Operations
 from raftmq.node.replica.repair.rebuilder import NEEDS_MOVE
-from raftmq.testing.sim.scenarios.scenario_generator import MEMBER_KINDS, Step
+from raftmq.testing.sim.scenarios.scenario_generator import MEMBER_KINDS, ScheduledFault
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.node import PEER_PORT
 
@@ -51,9 +51,11 @@ class Members:
         self._going: SimNode | None = None
         """The node that is being drained and then removed."""
         self._healing = False
-        self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in MEMBER_KINDS}
+        self._does: dict[str, Callable[[ScheduledFault], bool]] = {
+            kind: getattr(self, f"_{kind}") for kind in MEMBER_KINDS
+        }
 
-    def schedule(self, steps: Sequence[Step]) -> None:
+    def schedule(self, steps: Sequence[ScheduledFault]) -> None:
         for step in steps:
             self._cluster.agenda.after(step.at, self._begin, step)
 
@@ -85,12 +87,12 @@ class Members:
 
     # -- what happens ------------------------------------------------------------------------------------------------
 
-    def _begin(self, step: Step) -> None:
+    def _begin(self, step: ScheduledFault) -> None:
         if not self._healing and self._does[step.kind](step):
             self.fired[step.kind] += 1
-            self._cluster.note("operator", f"{step.kind} {step.picks}")
+            self._cluster.trace_event("operator", f"{step.kind} {step.picks}")
 
-    def _move(self, step: Step) -> bool:
+    def _move(self, step: ScheduledFault) -> bool:
         image = self._image()
         if image is None or not image.groups:
             return False
@@ -111,7 +113,7 @@ class Members:
             lambda operations: operations.move_replica(topic.name, partition.partition, source, target, TIMEOUT_MS)
         )
 
-    def _join(self, step: Step) -> bool:
+    def _join(self, step: ScheduledFault) -> bool:
         if self._newcomer is not None:
             return False
         self._newcomer = self._cluster.add()
@@ -119,7 +121,7 @@ class Members:
         self._retry_operations()
         return True
 
-    def _leave(self, step: Step) -> bool:
+    def _leave(self, step: ScheduledFault) -> bool:
         """Drain a node, and remove it once it has no replicas."""
         image = self._image()
         if image is None or self._going is not None or self._lost is not None:
@@ -131,19 +133,19 @@ class Members:
         self._retry_operations()
         return True
 
-    def _pick(self, step: Step) -> SimNode:
+    def _pick(self, step: ScheduledFault) -> SimNode:
         nodes = list(self._cluster.nodes.values())
         return nodes[step.picks[0] % len(nodes)]
 
-    def _drain(self, step: Step) -> bool:
+    def _drain(self, step: ScheduledFault) -> bool:
         node = NodeId(self._pick(step).number)
         self._cluster.agenda.after(step.length, self._retry_operations)
         return self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))
 
-    def _balance(self, _step: Step) -> bool:
+    def _balance(self, _step: ScheduledFault) -> bool:
         return self._operate(lambda operations: operations.balance(TIMEOUT_MS))
 
-    def _resize(self, step: Step) -> bool:
+    def _resize(self, step: ScheduledFault) -> bool:
         image = self._image()
         plan = self._cluster.plan
         if image is None or not image.topics:
@@ -156,7 +158,7 @@ class Members:
     def _set_factor(self, topic: str, factor: int) -> bool:
         return self._operate(lambda operations: operations.change_replication_factor(topic, factor, TIMEOUT_MS))
 
-    def _cancel(self, step: Step) -> bool:
+    def _cancel(self, step: ScheduledFault) -> bool:
         image = self._image()
         running = [] if image is None else image.running_operations()
         if not running:
@@ -164,7 +166,7 @@ class Members:
         number = running[step.picks[0] % len(running)].id
         return self._operate(lambda operations: operations.cancel(number, TIMEOUT_MS))
 
-    def _wipe(self, step: Step) -> bool:
+    def _wipe(self, step: ScheduledFault) -> bool:
         image = self._image()
         if (
             self._cluster.plan.replication_factor < 3
@@ -181,7 +183,7 @@ class Members:
         node.store.kill()  # like every disk before its node boots
         node.disks += 1
         self._lost = node
-        self._cluster.agenda.after(step.length, self._cluster.start_again, node)
+        self._cluster.agenda.after(step.length, self._cluster.restart_if_stopped, node)
         self._retry_operations()
         return True
 

@@ -8,13 +8,13 @@ class docstrings state what must hold.
 from __future__ import annotations
 
 from raftmq.testing.sim.invariants import clients, compaction, consensus, groups, log, metadata, queues, transactions
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
-from raftmq.testing.sim.models.client_history import Oracle
-from raftmq.testing.sim.scenarios.retention_scenario import Histories
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation, Violated
+from raftmq.testing.sim.models.client_history import OperationRecorder
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs
 from raftmq.testing.sim.world.node import SimNode
 
 
-def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histories) -> list[Invariant]:
+def all_invariants(nodes: dict[int, SimNode], oracle: OperationRecorder, histories: CommittedLogs) -> list[Invariant]:
     """Create new instances of all invariants for one run."""
     return [
         consensus.ElectionSafety(),
@@ -23,46 +23,46 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
         consensus.LeaderCompleteness(),
         consensus.StateMachineSafety(),
         consensus.Commit(nodes),
-        consensus.OneVote(),
+        consensus.OneVotePerTerm(),
         consensus.TermsNeverFall(),
-        consensus.DurableFirst(),
-        consensus.OwnTerm(),
-        consensus.Configurations(),
-        log.ReceiptedEntry(histories),
+        consensus.DurableBeforeReply(),
+        consensus.CommitOnlyOwnTerm(),
+        consensus.OverlappingQuorums(),
+        log.ReceiptMatchesEntry(histories),
         log.ProducerSequences(),
-        log.CommittedEpochs(),
+        log.MonotonicCommittedTerms(),
         log.BatchesWhole(),
-        log.LogStart(histories),
-        log.Receipts(nodes),
-        log.WithinDepth(),
-        clients.ServedMetadata(oracle),
+        log.LogStartObeysRetention(histories),
+        log.ReceiptReplicasDurable(nodes),
+        log.BacklogWithinLimit(),
+        clients.ServedMetadataRecorder(oracle),
         metadata.Topics(histories),
-        metadata.ToldLeaders(),
-        metadata.DeletedStays(),
-        metadata.Incarnations(),
-        groups.OnlyGrowing(),
-        groups.OneOwner(),
-        metadata.EqualImages(histories),
-        groups.EqualGroups(),
-        clients.ClientHistory(),
+        metadata.ReportedLeadersAgree(),
+        metadata.DeletedTopicsStayDeleted(),
+        metadata.UniqueProcessIdentity(),
+        groups.MonotonicCommittedOffsets(),
+        groups.OwnersAreMembers(),
+        metadata.MetadataMatchesReplay(histories),
+        groups.GroupCoordinatorsAgree(),
+        clients.ClientPropertiesHold(),
         queues.ExclusiveToken(),
-        queues.NoRedelivery(),
-        queues.NoVanish(),
-        queues.Attempts(),
-        queues.LeasesApart(),
-        queues.OnePlace(),
+        queues.NoRedeliveryAfterAck(),
+        queues.NoMessageLoss(),
+        queues.AttemptCountsMatchLog(),
+        queues.NoOverlappingLeases(),
+        queues.OneStatePerMessage(),
         queues.KeyOrder(),
         queues.EffectivelyOnce(),
-        queues.DeadLetters(),
+        queues.DeadLettersReachTopic(),
         queues.Limits(),
         queues.OneActiveWorker(),
-        queues.OwnLeases(),
-        transactions.StableEnd(),
-        transactions.Decisions(histories),
-        transactions.EqualCoordinators(),
-        transactions.OneFate(histories),
+        queues.LeaseDeadlinesHonored(),
+        transactions.LastStableOffsetCorrect(),
+        transactions.MarkersMatchDecisions(histories),
+        transactions.TransactionCoordinatorsAgree(),
+        transactions.AtomicAcksAndOffsets(histories),
         compaction.NewestOfEachKey(histories),
     ]
 
 
-__all__ = ["Final", "Invariant", "ReplicaObservation", "Violated", "all_invariants"]
+__all__ = ["FinalState", "Invariant", "ReplicaObservation", "Violated", "all_invariants"]

@@ -12,9 +12,9 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.check_result import Findings
-from raftmq.testing.sim.models.client_history import Operation, Oracle, Partition
-from raftmq.testing.sim.models.queue_model import Letter, LetterOf, QueueOutcome
-from raftmq.testing.sim.scenarios.retention_scenario import DepthPlan
+from raftmq.testing.sim.models.client_history import Operation, OperationRecorder, Partition
+from raftmq.testing.sim.models.queue_model import DeadLetterOrigin, DeadLetterRecord, QueueOutcome
+from raftmq.testing.sim.scenarios.retention_scenario import BacklogLimitPlan
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess, SimNode
@@ -68,7 +68,7 @@ class ReplicaObservation:
         return f"group {self.group_id} on {self.group.me}"
 
     @property
-    def has_applied(self) -> bool:
+    def has_applied_new_entries(self) -> bool:
         """Whether the replica has applied any log entry since the previous observation."""
         return self.before is None or self.before.applied != self.applied
 
@@ -79,11 +79,11 @@ class ReplicaObservation:
 
 
 @dataclass(slots=True)
-class Final:
+class FinalState:
     """The cluster's state at the end of a run, after it has recovered from all faults and all data has been read."""
 
     nodes: list[SimNode]
-    oracle: Oracle
+    oracle: OperationRecorder
     read: dict[Partition, list[tuple[int, bytes, int]]] = field(default_factory=dict)
     """The (offset, value, leader epoch) of every readable record, preceded by the removed ones."""
     logs: dict[Partition, list[list[LogEntry]]] = field(default_factory=dict)
@@ -94,9 +94,9 @@ class Final:
     """The outcome of every queue group."""
     lives: History = field(default_factory=History)
     """The histories of the queue groups, split wherever a reset or a redrive allows a message to be delivered again."""
-    letters: dict[LetterOf, list[Letter]] = field(default_factory=dict)
+    letters: dict[DeadLetterOrigin, list[DeadLetterRecord]] = field(default_factory=dict)
     """The contents of the dead-letter topic."""
-    depth: DepthPlan | None = None
+    depth: BacklogLimitPlan | None = None
     refused: int = 0
     """The number of records that all nodes together rejected because of a backlog limit."""
     calls_refused: int = 0
@@ -141,7 +141,7 @@ class Invariant:
         or deletion.
         """
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         """Called at the end of the run."""
 
     def require(self, condition: object, what: str) -> None:
@@ -149,7 +149,7 @@ class Invariant:
         if not condition:
             self.raise_violation(what)
 
-    def expect_none(self, findings: Findings) -> None:
+    def require_no_findings(self, findings: Findings) -> None:
         """Raise Violated for the first of the violations that a check of ``testing.history.properties`` has found."""
         for violation in findings.violations:
             self.raise_violation(violation)

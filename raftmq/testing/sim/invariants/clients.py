@@ -8,25 +8,27 @@ from __future__ import annotations
 from typing import NoReturn
 
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
-from raftmq.testing.history.history import History, Metadata, TopicLayout
+from raftmq.testing.history.history import History, ReportedMetadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
 from raftmq.testing.history.properties.log_integrity import delivered, read_whole
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
-from raftmq.testing.sim.models.client_history import Oracle
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation, Violated
+from raftmq.testing.sim.models.client_history import OperationRecorder
 from raftmq.testing.sim.workloads.queue_workload import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
 
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}
 """Properties that are skipped: simulated consumers stop before the end of the log, and the others need real time."""
 BOUNDS = Bounds(retention_bytes=1)
-"""These bounds allow any removal by retention, because ``log.LogStart`` checks removals against the log itself."""
+"""These bounds allow any removal by retention, because ``log.LogStartObeysRetention`` checks removals against the log
+itself.
+"""
 
 
-class ClientHistory(Invariant):
+class ClientPropertiesHold(Invariant):
     name = "history"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         oracle = final.oracle
         for partition, read in final.read.items():
             oracle.read(partition, read)
@@ -51,27 +53,27 @@ def first_violation(history: History) -> str:
     return ""
 
 
-class ServedMetadata(Invariant):
+class ServedMetadataRecorder(Invariant):
     """Records the cluster metadata of each process whenever it changes."""
 
     name = "C1 metadata"
 
-    def __init__(self, oracle: Oracle) -> None:
+    def __init__(self, oracle: OperationRecorder) -> None:
         self._oracle = oracle
         self._processes: list[NodeProcess] = []
-        self._seen: dict[int, LogIndex] = {}
+        self._last_recorded_versions: dict[int, LogIndex] = {}
 
     def on_boot(self, process: NodeProcess) -> None:
-        self._write(process, 0, (), {}, "")
+        self._record_metadata(process, 0, (), {}, "")
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
             return
         image = sight.process.core.controller.image
-        number = self._number(sight.process)
-        if image.version == self._seen.get(number):
+        number = self._process_number(sight.process)
+        if image.version == self._last_recorded_versions.get(number):
             return
-        self._seen[number] = image.version
+        self._last_recorded_versions[number] = image.version
         resized = {operation.group for operation in image.operations.values() if operation.replication_factor}
         topics = {
             topic.name: TopicLayout(
@@ -82,21 +84,21 @@ class ServedMetadata(Invariant):
             )
             for topic in image.topics.values()
         }
-        self._write(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
+        self._record_metadata(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
 
-    def _number(self, process: NodeProcess) -> int:
+    def _process_number(self, process: NodeProcess) -> int:
         for number, candidate in enumerate(self._processes):
             if candidate is process:
                 return number
         self._processes.append(process)
         return len(self._processes) - 1
 
-    def _write(
+    def _record_metadata(
         self, process: NodeProcess, version: int, nodes: tuple[int, ...], topics: dict[str, TopicLayout], digest: str
     ) -> None:
         info = process.info
-        time = self._oracle.new_time()
-        fields = time, info.node, self._number(process), info.boot, version, nodes, topics
+        time = self._oracle.next_unique_time()
+        fields = time, info.node, self._process_number(process), info.boot, version, nodes, topics
         self._oracle.record.metadata.append(
-            Metadata(*fields, is_last=False, store=info.store, is_exact=True, digest=digest)
+            ReportedMetadata(*fields, is_last=False, store=info.store, is_exact=True, digest=digest)
         )

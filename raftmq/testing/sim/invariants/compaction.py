@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.testing.sim.invariants.base import Final, Invariant
+from raftmq.testing.sim.invariants.base import FinalState, Invariant
 from raftmq.testing.sim.models.client_history import KeyedRead, KeyedRecord
-from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, Histories, visible_records
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, CommittedLogs, visible_records
 from raftmq.testing.sim.workloads.compaction_workload import PRICES
 
 
@@ -23,10 +23,10 @@ class NewestOfEachKey(Invariant):
 
     name = "K1 newest of each key"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         oracle = final.oracle
         history = self._histories.of_partition(PRICES, 0)
         if oracle.table is None or history is None:
@@ -36,14 +36,16 @@ class NewestOfEachKey(Invariant):
         lost = set(oracle.keyed).difference(log)
         self.require(not lost, f"{sorted(lost)[:1]} was acknowledged, but is not in the log")
         for read in oracle.keyed_reads:
-            oracle.counts["records that compaction had removed before a read"] += self._check(read, log, history)
+            oracle.counts["records that compaction had removed before a read"] += self._check_read_against_log(
+                read, log, history
+            )
         newest = {record.key: record.value for record in log}
         wanted = {key: value for key, value in newest.items() if value is not None}
         self.require(
             oracle.table == wanted, f"the table holds {oracle.table}, but the log's latest values are {wanted}"
         )
 
-    def _check(self, read: KeyedRead, log: list[KeyedRecord], history: CommittedLog) -> int:
+    def _check_read_against_log(self, read: KeyedRead, log: list[KeyedRecord], history: CommittedLog) -> int:
         """Check one read against the full log, and return the number of records that it skipped."""
         within = [record for record in log if read.first <= record.offset < read.end]
         given = set(read.records)

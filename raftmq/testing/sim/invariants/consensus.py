@@ -59,11 +59,11 @@ class LogMatching(Invariant):
     name = "R3 log matching"
 
     def __init__(self) -> None:
-        self._chains: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
+        self._chain_hashes: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         for entry in sight.entries:
-            chain = self._chains.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
+            chain = self._chain_hashes.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
             if chain != entry.chain:
                 self.raise_violation(
                     f"group {sight.group_id}: entry {entry.index} of term {entry.term} differs on {sight.group.me}"
@@ -84,11 +84,11 @@ class LeaderCompleteness(Invariant):
     name = "R4 leader completeness"
 
     def __init__(self) -> None:
-        self._newest: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
+        self._highest_commit_by_term: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
         """Maps each term to the highest commit index seen by then, and the chain hash up to there."""
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        commits = self._newest.setdefault(sight.group_id, {})
+        commits = self._highest_commit_by_term.setdefault(sight.group_id, {})
         highest = commits.get(sight.term)
         if sight.commit and (highest is None or highest[0] < sight.commit) and sight.commit < len(sight.chains):
             commits[sight.term] = (sight.commit, sight.chains[sight.commit])
@@ -107,19 +107,19 @@ class StateMachineSafety(Invariant):
     replicas that have applied the same entries have the same state.
 
     The end offset, log start offset and log clock are compared after every change. Producers, message ids and queues
-    are compared periodically and at the end. ``EqualImages`` checks the metadata, and ``EqualGroups`` the consumer
-    groups. No exception.
+    are compared periodically and at the end. ``MetadataMatchesReplay`` checks the metadata, and
+    ``GroupCoordinatorsAgree`` the consumer groups. No exception.
     """
 
     name = "R5 state machine safety"
 
     def __init__(self) -> None:
-        self._committed: dict[GroupId, list[bytes]] = {}
+        self._committed_chain_hashes: dict[GroupId, list[bytes]] = {}
         self._states: dict[tuple[GroupId, LogIndex], tuple[int, int, int]] = {}
-        self._rows: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
+        self._state_rows_by_applied_index: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        committed = self._committed.setdefault(sight.group_id, [sight.chains[0]])
+        committed = self._committed_chain_hashes.setdefault(sight.group_id, [sight.chains[0]])
         begin = sight.before.commit if sight.before is not None else 0
         for index in range(begin + 1, sight.commit + 1):
             if index < len(committed):
@@ -143,8 +143,8 @@ class StateMachineSafety(Invariant):
         machine = sight.group.machine
         if not isinstance(machine, PartitionMachine) or machine.applied_index == 0:
             return
-        rows = [row for row in machine.all_rows() if not _is_own(machine, row)]
-        first = self._rows.setdefault((sight.group_id, machine.applied_index), rows)
+        rows = [row for row in machine.all_rows() if not _is_replica_local_row(machine, row)]
+        first = self._state_rows_by_applied_index.setdefault((sight.group_id, machine.applied_index), rows)
         if first != rows:
             others = {(kind.name, key) for kind, key, _ in set(rows) ^ set(first)}
             self.raise_violation(
@@ -153,7 +153,7 @@ class StateMachineSafety(Invariant):
             )
 
 
-def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
+def _is_replica_local_row(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
     """Return whether this key-value pair of a partition's persisted state may legitimately differ between replicas.
 
     That is the case for an aborted transaction, which others may already have compacted away (see
@@ -207,7 +207,11 @@ class Commit(Invariant):
         is no such set.
         """
         for voters in voter_sets(membership):
-            holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
+            holders = [
+                voter
+                for voter in sorted(voters)
+                if _has_durable_entry(self._nodes.get(voter.node), sight, sight.commit)
+            ]
             if 2 * len(holders) <= len(voters):
                 return (
                     f"which only {[str(holder) for holder in holders]} of {[str(voter) for voter in sorted(voters)]} "
@@ -216,16 +220,16 @@ class Commit(Invariant):
         return ""
 
 
-def _holds(node: SimNode | None, sight: ReplicaObservation, index: LogIndex) -> bool:
+def _has_durable_entry(node: SimNode | None, sight: ReplicaObservation, index: LogIndex) -> bool:
     if node is None:
         return False  # its machine has left the cluster
     row = node.durable.rows.get(sight.group_id)
-    if node.is_put_back or (node.has_ever_lost and (row is None or row.suspect)):
+    if node.is_put_back or (node.has_ever_lost_data and (row is None or row.suspect)):
         return True
     return row is not None and node.durable.last.get(row.generation, 0) >= index
 
 
-class OneVote(Invariant):
+class OneVotePerTerm(Invariant):
     """R7: a replica casts at most one vote per term, even across restarts (Raft, section 5.2).
 
     Pre-votes do not count, and a vote request counts as the candidate's vote for itself. There is no exception: a
@@ -263,7 +267,7 @@ class TermsNeverFall(Invariant):
     name = "R8 terms never fall"
 
     def __init__(self) -> None:
-        self._reported: dict[tuple[GroupId, ReplicaId], Term] = {}
+        self._highest_sent_terms: dict[tuple[GroupId, ReplicaId], Term] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         before = sight.before
@@ -273,7 +277,7 @@ class TermsNeverFall(Invariant):
     def on_boot(self, process: NodeProcess) -> None:
         assert process.node_core is not None
         for group_id, group in process.node_core.replicas.groups.items():
-            spoken = self._reported.get((group_id, group.me), 0)
+            spoken = self._highest_sent_terms.get((group_id, group.me), 0)
             self.require(
                 group.node.term >= spoken,
                 f"group {group_id}: {group.me} starts in term {group.node.term}, but has already sent messages in term "
@@ -283,10 +287,10 @@ class TermsNeverFall(Invariant):
     def on_send(self, process: NodeProcess, group: GroupId, message: Message) -> None:
         if isinstance(message, AppendReply) or (isinstance(message, (RequestVote, VoteReply)) and not message.pre_vote):
             key = group, message.source
-            self._reported[key] = max(self._reported.get(key, Term(0)), message.term)
+            self._highest_sent_terms[key] = max(self._highest_sent_terms.get(key, Term(0)), message.term)
 
 
-class DurableFirst(Invariant):
+class DurableBeforeReply(Invariant):
     """R9: a replica sends a vote or an append reply only after the state that it confirms is synced to disk.
 
     A vote is on disk before it is sent, and so is every entry that an append reply claims (Raft, figure 2: "persistent
@@ -334,7 +338,7 @@ class DurableFirst(Invariant):
             )
 
 
-class OwnTerm(Invariant):
+class CommitOnlyOwnTerm(Invariant):
     """R10: a leader advances its commit index only to an entry of its own term (Raft, section 5.4.2, figure 8).
 
     Entries of earlier terms are committed along with that one, and never by counting their replicas. No exception.
@@ -353,7 +357,7 @@ class OwnTerm(Invariant):
             )
 
 
-class Configurations(Invariant):
+class OverlappingQuorums(Invariant):
     """R11: every majority of a configuration overlaps every majority of the next one, so that the two cannot elect
     separate leaders (Raft dissertation, sections 4.1 and 4.3).
 
@@ -367,19 +371,19 @@ class Configurations(Invariant):
     name = "R11 configurations overlap"
 
     def __init__(self) -> None:
-        self._seen: dict[GroupId, list[Membership]] = {}
-        self._started_over: set[tuple[ReplicaId, Generation]] = set()
+        self._seen_memberships: dict[GroupId, list[Membership]] = {}
+        self._started_over_replicas: set[tuple[ReplicaId, Generation]] = set()
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         row = sight.group.row
         replica = (sight.group.me, sight.generation)
         if row.damaged is not None:
-            self._started_over.add(replica)
-        indexed_memberships = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over :]
+            self._started_over_replicas.add(replica)
+        indexed_memberships = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over_replicas :]
         memberships = [membership for _, membership in indexed_memberships]
-        if memberships == self._seen.get(sight.group_id):
+        if memberships == self._seen_memberships.get(sight.group_id):
             return
-        self._seen[sight.group_id] = memberships
+        self._seen_memberships[sight.group_id] = memberships
         terms = [sight.group.node.term_at(index) or Term(0) for index, _ in indexed_memberships]
         for (earlier, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
             for quorum in _quorums(earlier) if recovery_era(before) == recovery_era(after) else ():

@@ -10,7 +10,7 @@ from raftmq.testing.sim.invariants.base import Invariant, ReplicaObservation
 Offsets = dict[tuple[str, TopicPartition], int]
 
 
-class OnlyGrowing(Invariant):
+class MonotonicCommittedOffsets(Invariant):
     """O2: the committed offsets that a coordinator has applied never decrease.
 
     The exceptions are an offset reset and the deletion of the group or its topic, which no seed performs.
@@ -19,13 +19,13 @@ class OnlyGrowing(Invariant):
     name = "O2 committed offsets only grow"
 
     def __init__(self) -> None:
-        self._applied: dict[GroupId, tuple[LogIndex, Offsets]] = {}
+        self._last_applied_offsets: dict[GroupId, tuple[LogIndex, Offsets]] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine):
             return
-        index, before = self._applied.get(sight.group_id, (LogIndex(0), {}))
+        index, before = self._last_applied_offsets.get(sight.group_id, (LogIndex(0), {}))
         if machine.applied_index <= index:
             return
         now: Offsets = {
@@ -39,10 +39,10 @@ class OnlyGrowing(Invariant):
                 f"{name}, {key}: the committed offset was {offset} at entry {index}, but is {now.get((name, key))} at "
                 f"entry {machine.applied_index}",
             )
-        self._applied[sight.group_id] = machine.applied_index, now
+        self._last_applied_offsets[sight.group_id] = machine.applied_index, now
 
 
-class OneOwner(Invariant):
+class OwnersAreMembers(Invariant):
     """O4: a coordinator records only members of the consumer group as owners or assignees of partitions. No
     exception."""
 
@@ -66,7 +66,7 @@ class OneOwner(Invariant):
 State = list[tuple[object, ...]]
 
 
-class EqualGroups(Invariant):
+class GroupCoordinatorsAgree(Invariant):
     """O6: coordinator replicas that have applied the same entries have the same consumer group state.
 
     A replica that loads the persisted state of another one reaches the same state and would persist the same data. No
@@ -80,10 +80,10 @@ class EqualGroups(Invariant):
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
-        if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied:
+        if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied_new_entries:
             return
         states = self._states.setdefault(sight.group_id, {})
-        state = _state(machine)
+        state = _comparable_state(machine)
         where = f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me}"
         first = states.get(machine.applied_index)
         if first is None:
@@ -92,14 +92,14 @@ class EqualGroups(Invariant):
             again = GroupsMachine()
             again.restore(rows)
             self.require(
-                _state(again) == state and again.all_rows() == rows,
+                _comparable_state(again) == state and again.all_rows() == rows,
                 f"{where} has a different state after saving and restoring it",
             )
         else:
             self.require(first == state, f"{where} has {state}, not {first}")
 
 
-def _state(machine: GroupsMachine) -> State:
+def _comparable_state(machine: GroupsMachine) -> State:
     """Return all state that affects how the next entry is applied."""
     producers = [
         (

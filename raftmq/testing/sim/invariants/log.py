@@ -10,17 +10,22 @@ from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.raft.types import EntryKind, Role
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_records
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.mirrored_batch import fits_entry
+from raftmq.core.records.mirrored_batch import header_matches_entry
 from raftmq.errors import OverflowDropped
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.invariants.tiering import EvictedRecords
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation
+from raftmq.testing.sim.invariants.tiering import EvictionChecker
 from raftmq.testing.sim.models.client_history import Operation, OutOfRange, Partition, Send
-from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, DepthPlan, Histories, describe_depth_violation
+from raftmq.testing.sim.scenarios.retention_scenario import (
+    BacklogLimitPlan,
+    CommittedLog,
+    CommittedLogs,
+    describe_depth_violation,
+)
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
 
 
-class ReceiptedEntry(Invariant):
+class ReceiptMatchesEntry(Invariant):
     """L3: the log index in a produce acknowledgement (receipt) refers to a committed entry that contains the
     acknowledged offset.
 
@@ -29,11 +34,11 @@ class ReceiptedEntry(Invariant):
 
     name = "L3 receipted entry"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
 
     def on_operation_ended(self, operation: Operation) -> None:
-        if not isinstance(operation, Send) or not operation.is_promised or operation.offset is None:
+        if not isinstance(operation, Send) or not operation.is_durably_acknowledged or operation.offset is None:
             return
         history = self._histories.of_partition(operation.partition.topic, operation.partition.number)
         # An entry that a process commits just before its disk fails is observed later, on other replicas.
@@ -57,7 +62,7 @@ class ProducerSequences(Invariant):
     name = "L7 producer sequences"
 
     def __init__(self) -> None:
-        self._last: dict[tuple[GroupId, int], tuple[int, int]] = {}
+        self._epoch_and_next_sequence: dict[tuple[GroupId, int], tuple[int, int]] = {}
         """Epoch and next sequence number, by group and producer."""
 
     def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
@@ -66,7 +71,7 @@ class ProducerSequences(Invariant):
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if not header.producer_id:
             return
-        epoch, following = self._last.get((sight.group_id, header.producer_id), (-1, 0))
+        epoch, following = self._epoch_and_next_sequence.get((sight.group_id, header.producer_id), (-1, 0))
         wanted = following if header.producer_epoch == epoch else 0
         is_numbered = not header.flags & (FLAG_CONTROL | FLAG_UNNUMBERED)
         if header.producer_epoch < epoch or (is_numbered and header.first_sequence != wanted):
@@ -75,25 +80,28 @@ class ProducerSequences(Invariant):
                 f"{header.producer_epoch} and sequence {header.first_sequence}, but follows epoch {epoch} with next "
                 f"sequence {following}"
             )
-        self._last[sight.group_id, header.producer_id] = header.producer_epoch, wanted + header.count * is_numbered
+        self._epoch_and_next_sequence[sight.group_id, header.producer_id] = (
+            header.producer_epoch,
+            wanted + header.count * is_numbered,
+        )
 
 
-class CommittedEpochs(Invariant):
+class MonotonicCommittedTerms(Invariant):
     """L11: terms never decrease along the committed entries of a partition. No exception."""
 
     name = "L11 committed epochs"
 
     def __init__(self) -> None:
-        self._newest: dict[GroupId, Term] = {}
+        self._latest_terms: dict[GroupId, Term] = {}
 
     def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        newest = self._newest.get(sight.group_id, Term(0))
+        newest = self._latest_terms.get(sight.group_id, Term(0))
         if entry.term != newest:
             self.require(
                 entry.term > newest,
                 f"group {sight.group_id}: entry {entry.index} has term {entry.term}, after term {newest}",
             )
-            self._newest[sight.group_id] = entry.term
+            self._latest_terms[sight.group_id] = entry.term
 
 
 class BatchesWhole(Invariant):
@@ -106,26 +114,26 @@ class BatchesWhole(Invariant):
     name = "L12 batches whole"
 
     def __init__(self) -> None:
-        self._following: dict[GroupId, int] = {}
+        self._next_offsets: dict[GroupId, int] = {}
 
     def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        following = self._following.get(sight.group_id, 0)
+        following = self._next_offsets.get(sight.group_id, 0)
         if entry.base_offset != following:
             self.raise_violation(
                 f"group {sight.group_id}: entry {entry.index} begins at offset {entry.base_offset}, not {following}"
             )
-        self._following[sight.group_id] = entry.next_offset
+        self._next_offsets[sight.group_id] = entry.next_offset
         if entry.kind is EntryKind.DATA:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             records = decode_records(header, entry.payload)
-            if len(records) != header.count or not fits_entry(header, entry.version, entry.count):
+            if len(records) != header.count or not header_matches_entry(header, entry.version, entry.count):
                 self.raise_violation(
                     f"group {sight.group_id}: entry {entry.index} has {len(records)} records, but its header counts "
                     f"{header.count}"
                 )
 
 
-class LogStart(Invariant):
+class LogStartObeysRetention(Invariant):
     """L13: only a prefix of a log is deleted, and no more than the retention settings or an operator allow.
 
     The log start offset and the first entry on a disk never decrease. An entry is not removed while it is uncommitted
@@ -137,17 +145,17 @@ class LogStart(Invariant):
     A readable entry may leave a disk only if the bucket has it, in an object that the committed manifest names.
 
     Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. When a full
-    partition drops its oldest records, or queue groups remove acknowledged ones, ``WithinDepth`` and
-    ``queues.NoVanish`` check the removal instead.
+    partition drops its oldest records, or queue groups remove acknowledged ones, ``BacklogWithinLimit`` and
+    ``queues.NoMessageLoss`` check the removal instead.
     """
 
     name = "L13 log start"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
-        self._evicted = EvictedRecords(histories)
-        self._newest: dict[GroupId, Offset] = {}
-        self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
+        self._eviction_checker = EvictionChecker(histories)
+        self._highest_log_starts: dict[GroupId, Offset] = {}
+        self._trim_check_progress: dict[GroupId, tuple[LogIndex, Offset]] = {}
         """The index up to which retention entries were checked, and the highest log start that they request."""
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
@@ -160,8 +168,8 @@ class LogStart(Invariant):
                 self.raise_violation(f"{sight}: the log start offset decreased to {log_start}")
             if before.generation == sight.generation and sight.start < before.start:
                 self.raise_violation(f"{sight}: the index of the first entry decreased to {sight.start}")
-        if log_start > self._newest.get(sight.group_id, 0):
-            self._newest[sight.group_id] = log_start
+        if log_start > self._highest_log_starts.get(sight.group_id, 0):
+            self._highest_log_starts[sight.group_id] = log_start
             self._check_trims(sight, log_start)
         has_evicted = replica.row.anchor.offset > machine.uncompacted_from
         if has_evicted and replica.manifest is not None:
@@ -183,17 +191,22 @@ class LogStart(Invariant):
     def _expect_in_bucket(self, sight: ReplicaObservation) -> None:
         """Check that the bucket has every readable record that has left the replica's disk."""
         exists = sight.group_id in self._histories.metadata().groups
-        if exists and (problem := self._evicted.problem(sight, self._newest.get(sight.group_id, Offset(0)))):
+        if exists and (
+            problem := self._eviction_checker.describe_unreadable_record(
+                sight, self._highest_log_starts.get(sight.group_id, Offset(0))
+            )
+        ):
             self.raise_violation(f"{sight}: {problem}")
 
     def on_operation_ended(self, operation: Operation) -> None:
         if isinstance(operation, OutOfRange):
-            group = self._group(operation.partition)
+            group = self._raft_group_of(operation.partition)
             self.require(
                 operation.offset < operation.start <= operation.end
-                and (group is None or operation.start <= self._newest.get(group, 0)),
+                and (group is None or operation.start <= self._highest_log_starts.get(group, 0)),
                 f"{operation.partition}: a read at offset {operation.offset} was rejected with the bounds "
-                f"[{operation.start}, {operation.end}], but the log starts at {self._newest.get(group or GroupId(0))}",
+                f"[{operation.start}, {operation.end}], but the log starts at "
+                f"{self._highest_log_starts.get(group or GroupId(0))}",
             )
 
     def _check_trims(self, sight: ReplicaObservation, log_start: Offset) -> None:
@@ -202,7 +215,7 @@ class LogStart(Invariant):
         Few simulation steps need this check.
         """
         history = self._histories.for_group(sight.group_id)
-        judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
+        judged, asked = self._trim_check_progress.get(sight.group_id, (LogIndex(0), Offset(0)))
         applied = sight.group.machine.applied_index
         for index in range(judged + 1, applied + 1):
             entry = history.entry(LogIndex(index))
@@ -211,14 +224,16 @@ class LogStart(Invariant):
             command = commands.decode(entry.inline, entry.version)
             if isinstance(command, commands.TrimCommand) and command.log_start_offset > asked:
                 asked = min(command.log_start_offset, entry.base_offset)
-                self._expect_allowed(sight, history, entry, asked)
-        self._trimmed[sight.group_id] = max(applied, judged), asked
+                self._check_trim_allowed(sight, history, entry, asked)
+        self._trim_check_progress[sight.group_id] = max(applied, judged), asked
         self.require(
             log_start <= asked,
             f"{sight}: the log start offset is {log_start}, but the log's trim entries allow only {asked}",
         )
 
-    def _expect_allowed(self, sight: ReplicaObservation, history: CommittedLog, trim: LogEntry, start: Offset) -> None:
+    def _check_trim_allowed(
+        self, sight: ReplicaObservation, history: CommittedLog, trim: LogEntry, start: Offset
+    ) -> None:
         """Check that the topic's retention settings allowed deleting the records below offset `start`.
 
         Extents are removed oldest first, so checking the last removed record is enough.
@@ -227,7 +242,7 @@ class LogStart(Invariant):
         topic_and_partition = image.partition(sight.group_id)
         if start <= self._histories.deleted_below.get(sight.group_id, 0) or topic_and_partition is None:
             return
-        if not _is_bound(image, topic_and_partition[0]):
+        if not _is_trimmed_only_by_limits(image, topic_and_partition[0]):
             return
         topic = topic_and_partition[0]
         last = history.entry_containing(Offset(start - 1))
@@ -245,18 +260,18 @@ class LogStart(Invariant):
             f"{retention_ms} ms and {retention_bytes} bytes (0 means no limit)"
         )
 
-    def _group(self, partition: Partition) -> GroupId | None:
+    def _raft_group_of(self, partition: Partition) -> GroupId | None:
         topic = self._histories.metadata().topics.get(partition.topic)
         return None if topic is None else topic.partitions[partition.number].group
 
 
-def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
+def _is_trimmed_only_by_limits(image: MetadataImage, topic: TopicRecord) -> bool:
     """Return whether only the topic's age and size limits remove records."""
     groups = [group for group in image.queue_groups.values() if group.topic_id == topic.topic_id]
     return topic.settings.overflow != "drop_oldest" and all(group.settings.retention == "log" for group in groups)
 
 
-class Receipts(Invariant):
+class ReceiptReplicasDurable(Invariant):
     """L15: every node that a produce acknowledgement (receipt) lists has stored the record durably, and these nodes are
     a majority of the replicas. If the replication factor has changed, that is a majority of a configuration that a
     leader had while its log held the record.
@@ -282,9 +297,9 @@ class Receipts(Invariant):
             sizes[size] = max(sight.last, sizes.get(size, sight.last))
 
     def on_operation_ended(self, operation: Operation) -> None:
-        if not isinstance(operation, Send) or not operation.is_promised or operation.log_index == 0:
+        if not isinstance(operation, Send) or not operation.is_durably_acknowledged or operation.log_index == 0:
             return
-        group_and_count = self._replicas(operation.partition)
+        group_and_count = self._group_and_replica_count(operation.partition)
         if group_and_count is None:
             return
         group, count = group_and_count
@@ -300,7 +315,7 @@ class Receipts(Invariant):
             row = node.durable.rows.get(group)
             held = 0 if row is None else node.durable.last.get(row.generation, 0)
             self.require(
-                held >= operation.log_index or node.has_ever_lost,
+                held >= operation.log_index or node.has_ever_lost_data,
                 f"{operation.partition}: the receipt of {operation.value!r} names node {number}, whose disk ends at "
                 f"entry {held}, not {operation.log_index}",
             )
@@ -313,7 +328,7 @@ class Receipts(Invariant):
             for operation in image.operations.values()
         )
 
-    def _replicas(self, partition: Partition) -> tuple[GroupId, int] | None:
+    def _group_and_replica_count(self, partition: Partition) -> tuple[GroupId, int] | None:
         for node in self._nodes.values():
             if node.node_core is not None:
                 image: MetadataImage = node.node_core.controller.image
@@ -324,7 +339,7 @@ class Receipts(Invariant):
         return None
 
 
-class WithinDepth(Invariant):
+class BacklogWithinLimit(Invariant):
     """L16: a partition's backlog of unprocessed records stays within the topic's limit, measured by the state that the
     leader had applied when it accepted each batch.
 
@@ -336,7 +351,7 @@ class WithinDepth(Invariant):
 
     name = "L16 depth"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         plan = final.depth
         if plan is None:
             return
@@ -358,7 +373,7 @@ class WithinDepth(Invariant):
         if plan.overflow == "drop_oldest" and not final.forgets:
             self._check_dropped(plan, final)
 
-    def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
+    def _check_dropped(self, plan: BacklogLimitPlan, final: FinalState) -> None:
         """Check that a work queue skipped no more records than the nodes dropped to enforce the backlog limit.
 
         This assumes that nothing else removes records.

@@ -12,9 +12,9 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation
 from raftmq.testing.sim.models.client_history import Answer, Operation, TopicChange
-from raftmq.testing.sim.scenarios.retention_scenario import Histories
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs
 from raftmq.testing.sim.world.node import NodeProcess
 
 
@@ -28,23 +28,23 @@ class Topics(Invariant):
 
     name = "C2 topics"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._history = histories.for_group(CONTROLLER_GROUP)
-        self._done = LogIndex(0)
-        self._topics: dict[int, tuple[LogIndex, str]] = {}
+        self._last_replayed_index = LogIndex(0)
+        self._creations_by_topic_id: dict[int, tuple[LogIndex, str]] = {}
         self._groups: dict[int, LogIndex] = {}
-        self._there: dict[int, str] = {}
-        self._happened: dict[tuple[str, str], list[LogIndex]] = defaultdict(list)
+        self._live_topic_names: dict[int, str] = {}
+        self._committed_change_indexes: dict[tuple[str, str], list[LogIndex]] = defaultdict(list)
         """The log indexes of each change, by action and topic name."""
-        self._asked: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
+        self._requested_changes: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
         """The requests for each change, each with the last index that was committed before it."""
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
             return
-        for index in range(self._done + 1, sight.commit + 1):
+        for index in range(self._last_replayed_index + 1, sight.commit + 1):
             entry = self._history.entry(LogIndex(index))
-            self._done = entry.index
+            self._last_replayed_index = entry.index
             if entry.kind is EntryKind.COMMAND:
                 self._replay(entry)
 
@@ -53,26 +53,26 @@ class Topics(Invariant):
             if isinstance(event, events.TopicCreated):
                 self._check_created(event, entry.index)
             elif isinstance(event, events.PartitionsAdded):
-                self._number(event.partitions, entry.index)
+                self._check_group_ids_unused(event.partitions, entry.index)
             elif isinstance(event, events.TopicDeleted):
-                name = self._there.pop(event.topic_id, None)
+                name = self._live_topic_names.pop(event.topic_id, None)
                 self.require(
                     name is not None, f"topic id {event.topic_id} is deleted at index {entry.index}, but does not exist"
                 )
-                self._happened["delete", name or ""].append(entry.index)
+                self._committed_change_indexes["delete", name or ""].append(entry.index)
 
     def _check_created(self, event: events.TopicCreated, index: LogIndex) -> None:
-        first = self._topics.setdefault(event.topic_id, (index, event.name))
+        first = self._creations_by_topic_id.setdefault(event.topic_id, (index, event.name))
         self.require(
             first == (index, event.name),
             f"topic id {event.topic_id} is assigned to {event.name} at index {index}, but was already assigned: "
             f"{first}",
         )
-        self._number(event.partitions, index)
-        self._there[event.topic_id] = event.name
-        self._happened["create", event.name].append(index)
+        self._check_group_ids_unused(event.partitions, index)
+        self._live_topic_names[event.topic_id] = event.name
+        self._committed_change_indexes["create", event.name].append(index)
 
-    def _number(self, partitions: Iterable[events.PartitionAssigned], index: LogIndex) -> None:
+    def _check_group_ids_unused(self, partitions: Iterable[events.PartitionAssigned], index: LogIndex) -> None:
         for partition in partitions:
             at = self._groups.setdefault(partition.group, index)
             self.require(
@@ -82,20 +82,20 @@ class Topics(Invariant):
 
     def on_operation_ended(self, operation: Operation) -> None:
         if isinstance(operation, TopicChange) and operation.answer is Answer.PENDING:
-            self._asked[operation.action, operation.name].append((self._done, operation))
+            self._requested_changes[operation.action, operation.name].append((self._last_replayed_index, operation))
 
-    def check_final(self, final: Final) -> None:
-        for (action, name), asked in self._asked.items():
-            self._compare(action, name, asked)
+    def check_final(self, final: FinalState) -> None:
+        for (action, name), asked in self._requested_changes.items():
+            self._check_outcomes_match_log(action, name, asked)
         for node in final.nodes:
             node_topics = {topic.topic_id: topic.name for topic in node.core.controller.image.topics.values()}
             self.require(
-                node_topics == self._there,
-                f"node {node.number} has the topics {node_topics}, but the log has {self._there}",
+                node_topics == self._live_topic_names,
+                f"node {node.number} has the topics {node_topics}, but the log has {self._live_topic_names}",
             )
 
-    def _compare(self, action: str, name: str, asked: list[tuple[LogIndex, TopicChange]]) -> None:
-        happened = self._happened[action, name]
+    def _check_outcomes_match_log(self, action: str, name: str, asked: list[tuple[LogIndex, TopicChange]]) -> None:
+        happened = self._committed_change_indexes[action, name]
         answered = [(since, change) for since, change in asked if change.answer is Answer.OK]
         for since, change in answered:
             times = sum(at > since for at in happened)
@@ -106,7 +106,7 @@ class Topics(Invariant):
                 f"happened {times} times",
             )
             self.require(
-                not change.topic_id or self._topics.get(change.topic_id, (0, ""))[1] == name,
+                not change.topic_id or self._creations_by_topic_id.get(change.topic_id, (0, ""))[1] == name,
                 f"{name} was reported as created with topic id {change.topic_id}, but the log has no such creation",
             )
         possible = sum(change.answer is not Answer.FAILED for _, change in asked)
@@ -116,7 +116,7 @@ class Topics(Invariant):
         )
 
 
-class ToldLeaders(Invariant):
+class ReportedLeadersAgree(Invariant):
     """C4: all nodes report the same, correct leader for a Raft group in a term, and a process never goes back to an
     older term.
 
@@ -127,7 +127,7 @@ class ToldLeaders(Invariant):
 
     def __init__(self) -> None:
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
-        self._reported: dict[tuple[str, GroupId], Term] = {}
+        self._highest_reported_terms: dict[tuple[str, GroupId], Term] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         node_core = sight.process.node_core
@@ -142,16 +142,16 @@ class ToldLeaders(Invariant):
                     "was reported before"
                 )
             reporter = sight.process.name, sight.group_id
-            newest = self._reported.get(reporter)
+            newest = self._highest_reported_terms.get(reporter)
             if term != newest:
-                self._reported[reporter] = term
+                self._highest_reported_terms[reporter] = term
                 if newest is not None and term < newest:
                     self.raise_violation(
                         f"group {sight.group_id}: {sight.process.name} reports term {term}, after {newest}"
                     )
 
 
-class DeletedStays(Invariant):
+class DeletedTopicsStayDeleted(Invariant):
     """C5: a deleted topic stays deleted.
 
     Once the cluster is idle, no node holds a replica of a group that belongs to no topic, however long the node was
@@ -160,7 +160,7 @@ class DeletedStays(Invariant):
 
     name = "C5 deleted stays deleted"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for node in final.nodes:
             groups = node.core.controller.image.groups
             for group_id in node.core.replicas.groups:
@@ -170,7 +170,7 @@ class DeletedStays(Invariant):
                 )
 
 
-class Incarnations(Invariant):
+class UniqueProcessIdentity(Invariant):
     """C6: the node id, the disk and the boot count identify a process uniquely and permanently.
 
     In the end, the metadata names the disk of each node, and no boot count that the node has not reached. There is no
@@ -191,7 +191,7 @@ class Incarnations(Invariant):
             f"{process.name} has boot count {info.boot} on disk {info.store}, the same as {first.name}",
         )
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for node in final.nodes:
             node_record = node.core.controller.image.nodes[node.config.node_id]
             assert node.process is not None
@@ -203,7 +203,7 @@ class Incarnations(Invariant):
             )
 
 
-class EqualImages(Invariant):
+class MetadataMatchesReplay(Invariant):
     """C7: each node's metadata equals a replay of the whole metadata log up to the node's applied index.
 
     This covers every field and index, whether the node replayed the log, loaded its stored rows, or installed a
@@ -212,21 +212,21 @@ class EqualImages(Invariant):
 
     name = "C7 equal images"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._history = histories.for_group(CONTROLLER_GROUP)
-        self._reference = MetadataMachine()
-        self._images = [self._reference.image]
+        self._reference_machine = MetadataMachine()
+        self._reference_images = [self._reference_machine.image]
         """The reference image after each entry, by log index."""
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
-        if not isinstance(machine, MetadataMachine) or not sight.has_applied:
+        if not isinstance(machine, MetadataMachine) or not sight.has_applied_new_entries:
             return
-        for index in range(len(self._images), machine.applied_index + 1):
-            self._reference.apply(self._history.entry(LogIndex(index)))
-            self._images.append(self._reference.image)
+        for index in range(len(self._reference_images), machine.applied_index + 1):
+            self._reference_machine.apply(self._history.entry(LogIndex(index)))
+            self._reference_images.append(self._reference_machine.image)
         image = machine.image
-        expected = self._images[machine.applied_index]
+        expected = self._reference_images[machine.applied_index]
         if image != expected:
             names = [field.name for field in fields(MetadataImage)]
             differing = [name for name in names if getattr(image, name) != getattr(expected, name)]

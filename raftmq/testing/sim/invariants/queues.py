@@ -14,7 +14,7 @@ from hashlib import blake2b
 from raftmq.common.ids import GroupId, LogIndex
 from raftmq.core.partition.queues.command_handlers import UNWORKED
 from raftmq.core.partition.queues.delivery_state import Now
-from raftmq.core.partition.queues.invariants import check_numbers
+from raftmq.core.partition.queues.invariants import check_state_counts
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import QueueSettings
@@ -28,9 +28,15 @@ from raftmq.testing.history.properties.queues import (
     queue_no_redelivery,
     queue_tokens,
 )
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation
 from raftmq.testing.sim.models.client_history import Partition, PublishedResults, partition_name
-from raftmq.testing.sim.models.queue_model import Group, LetterOf, QueueLog, QueueOutcome, possibly_acknowledged
+from raftmq.testing.sim.models.queue_model import (
+    DeadLetterOrigin,
+    Group,
+    QueueOutcome,
+    ReplayedQueueLog,
+    possibly_acknowledged,
+)
 from raftmq.testing.sim.scenarios.retention_scenario import visible_records
 from raftmq.testing.sim.workloads.ack_publish_workload import is_result
 
@@ -40,14 +46,14 @@ class ExclusiveToken(Invariant):
 
     It is given to one worker. At most one kind of settlement is accepted for it, and none once a worker holds the
     message under a newer token. The response to a settlement agrees with the log. Exceptions: some groups accept an
-    acknowledgement after its lease has expired (see ``OwnLeases``); a repeated settlement gets the same response; a
-    message counts as a new one after its group is reset or it is redriven.
+    acknowledgement after its lease has expired (see ``LeaseDeadlinesHonored``); a repeated settlement gets the same
+    response; a message counts as a new one after its group is reset or it is redriven.
     """
 
     name = "Q1 exclusive token"
 
-    def check_final(self, final: Final) -> None:
-        self.expect_none(queue_tokens(final.lives))
+    def check_final(self, final: FinalState) -> None:
+        self.require_no_findings(queue_tokens(final.lives))
         for judged in final.queues:
             settlement_counts = Counter(
                 (settlement.token, settlement.kind) for settlement in judged.history.settlements
@@ -68,7 +74,7 @@ class ExclusiveToken(Invariant):
                 )
 
 
-class NoRedelivery(Invariant):
+class NoRedeliveryAfterAck(Invariant):
     """Q2: once a worker has acknowledged or dead-lettered a message, the message is not delivered again.
 
     The exceptions are an offset reset of the queue and a redrive of the message. See ``queue_no_redelivery``.
@@ -76,11 +82,11 @@ class NoRedelivery(Invariant):
 
     name = "Q2 no redelivery"
 
-    def check_final(self, final: Final) -> None:
-        self.expect_none(queue_no_redelivery(final.lives))
+    def check_final(self, final: FinalState) -> None:
+        self.require_no_findings(queue_no_redelivery(final.lives))
 
 
-class NoVanish(Invariant):
+class NoMessageLoss(Invariant):
     """Q3: no message is lost.
 
     In the end, every record from the queue's start on was acknowledged by a worker, had an acknowledgement with an
@@ -94,15 +100,15 @@ class NoVanish(Invariant):
 
     name = "Q3 no vanish"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for judged in final.queues:
             for partition, records in final.read.items():
                 group = judged.groups.get(partition_name(partition))
                 if group is not None:
                     offsets = [offset for offset, _, _ in records if offset >= group.state.start]
-                    self._check(judged, partition, group, offsets)
+                    self._check_partition(judged, partition, group, offsets)
 
-    def _check(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:
+    def _check_partition(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:
         state = group.state
         truth = judged.truths[partition_name(partition)]
         lost = sorted(group.lost.items())
@@ -114,7 +120,7 @@ class NoVanish(Invariant):
             settings = judged.plan.settings
             closed_ms = group.closed_at.get(offset, NEVER)
             has_expired = offset in truth.expires or (
-                offset < state.expired_below and _is_too_old(settings, truth, offset, closed_ms)
+                offset < state.expired_below and _has_reached_ttl(settings, truth, offset, closed_ms)
             )
             self.require(
                 (has_expired and not group.drives[offset] and settings.at_expiry == "drop")
@@ -131,14 +137,14 @@ class NoVanish(Invariant):
             )
 
 
-def _is_too_old(settings: QueueSettings, truth: QueueLog, offset: int, wall_ms: int) -> bool:
+def _has_reached_ttl(settings: QueueSettings, truth: ReplayedQueueLog, offset: int, wall_ms: int) -> bool:
     """Return whether a message has reached the queue's TTL, counted from its append or its scheduled delivery time,
     whichever is later."""
     since_ms = max(truth.appended[offset], truth.due_ms(offset, settings.delay_ms))
     return 0 < settings.message_ttl_ms <= wall_ms - since_ms
 
 
-class Attempts(Invariant):
+class AttemptCountsMatchLog(Invariant):
     """Q4: the attempt and failure counts of a delivery agree with the log.
 
     The attempt number is the number of times that the message was leased, less those in which it was released before
@@ -150,8 +156,8 @@ class Attempts(Invariant):
 
     name = "Q4 attempts"
 
-    def check_final(self, final: Final) -> None:
-        self.expect_none(queue_attempts(final.lives))
+    def check_final(self, final: FinalState) -> None:
+        self.require_no_findings(queue_attempts(final.lives))
         for judged in final.queues:
             for delivery in judged.history.deliveries:
                 group = judged.groups.get(delivery.partition)
@@ -163,7 +169,7 @@ class Attempts(Invariant):
                 )
 
 
-class LeasesApart(Invariant):
+class NoOverlappingLeases(Invariant):
     """Q5: no two workers hold a lease on one message at the same time (see ``queue_leases``).
 
     Exception: if a node's clock runs faster than those of the workers, leases end early. The only guarantee is then
@@ -172,16 +178,16 @@ class LeasesApart(Invariant):
 
     name = "Q5 lease overlap"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         if not final.may_lease_end_early:
-            self.expect_none(queue_leases(final.lives))
+            self.require_no_findings(queue_leases(final.lives))
 
 
 WHOLE_EVERY = 4
 """The number of log indexes between two full checks."""
 
 
-class OnePlace(Invariant):
+class OneStatePerMessage(Invariant):
     """Q6: every message that a work queue has read from the log is either finished or in exactly one state, such as
     ready, leased, delayed or dead-lettered, and the queue's counts add up.
 
@@ -196,18 +202,18 @@ class OnePlace(Invariant):
     name = "Q6 one place for each record"
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[GroupId, LogIndex], bytes] = {}
+        self._state_hash_by_applied_index: dict[tuple[GroupId, LogIndex], bytes] = {}
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
-        if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied:
+        if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied_new_entries:
             return
         if machine.applied_index % WHOLE_EVERY == 0:
             self._check_queues(sight.group, machine)
         else:
             self._check_numbers(sight.group, machine)
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for node in final.nodes:
             for replica in node.core.replicas.groups.values():
                 if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
@@ -216,7 +222,7 @@ class OnePlace(Invariant):
     def _check_numbers(self, replica: Replica, machine: PartitionMachine) -> None:
         try:
             for queue in machine.queues.groups.values():
-                check_numbers(queue)
+                check_state_counts(queue)
         except AssertionError as error:
             self.raise_violation(f"group {replica.id}: {replica.me}: {error}")
 
@@ -230,7 +236,7 @@ class OnePlace(Invariant):
             total.update(b"%d %d %d " % (kind, len(key), len(value)) + key + value)
         rows = total.digest()
         self.require(
-            self._rows.setdefault((replica.id, machine.applied_index), rows) == rows,
+            self._state_hash_by_applied_index.setdefault((replica.id, machine.applied_index), rows) == rows,
             f"group {replica.id} at applied index {machine.applied_index}: the state of {replica.me} differs from that "
             "seen before",
         )
@@ -246,8 +252,8 @@ class KeyOrder(Invariant):
 
     name = "Q7 key order"
 
-    def check_final(self, final: Final) -> None:
-        self.expect_none(queue_key_order(final.lives))
+    def check_final(self, final: FinalState) -> None:
+        self.require_no_findings(queue_key_order(final.lives))
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 for offset, later in group.overtaken.items():
@@ -276,7 +282,7 @@ class EffectivelyOnce(Invariant):
 
     name = "Q8 effectively once"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         offsets = {
             (partition, value): offset
             for partition, records in final.read.items()
@@ -287,17 +293,17 @@ class EffectivelyOnce(Invariant):
         seen = Findings()
         for life in final.lives.queues.values():
             judge_results(life, stored, seen)
-        self.expect_none(seen)
+        self.require_no_findings(seen)
         for judged in final.queues:
             published: dict[Message, int] = {}
             keys: set[tuple[str, int, bytes]] = set()
             for results in final.oracle.results:
                 if results.queue == judged.history.name and self._is_published(results, offsets):
-                    self._check_entry(judged, results, offsets)
-                    self._check_once(judged, results, published, keys)
-            self._check_closed(judged, published)
+                    self._check_acks_share_entry(judged, results, offsets)
+                    self._check_published_once(judged, results, published, keys)
+            self._check_inputs_finished(judged, published)
             if judged.plan.results.share == 1.0:
-                self._check_all(judged, published, keys, final)
+                self._check_every_ack_has_output(judged, published, keys, final)
 
     def _is_published(self, results: PublishedResults, offsets: Offsets) -> bool:
         at = [offsets.get((results.partition, value)) for value in results.values]
@@ -312,7 +318,7 @@ class EffectivelyOnce(Invariant):
         )
         return True
 
-    def _check_entry(self, judged: QueueOutcome, results: PublishedResults, offsets: Offsets) -> None:
+    def _check_acks_share_entry(self, judged: QueueOutcome, results: PublishedResults, offsets: Offsets) -> None:
         """Check that a worker's output records share a log entry with the acknowledgements of their inputs."""
         first = offsets[results.partition, results.values[0]]
         behind, settles = judged.truths[partition_name(results.partition)].together.get(first, (0, ()))
@@ -323,7 +329,7 @@ class EffectivelyOnce(Invariant):
             f"{settled}",
         )
 
-    def _check_once(
+    def _check_published_once(
         self,
         judged: QueueOutcome,
         results: PublishedResults,
@@ -349,7 +355,7 @@ class EffectivelyOnce(Invariant):
             )
             keys.add((where, era, key))
 
-    def _check_closed(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
+    def _check_inputs_finished(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
         """Check that a message whose output was published ends up finished, even if its worker got no response."""
         for (where, offset, era), lease in published.items():
             group = judged.groups[where]
@@ -359,8 +365,12 @@ class EffectivelyOnce(Invariant):
                 "the message is not done",
             )
 
-    def _check_all(
-        self, judged: QueueOutcome, published: Mapping[Message, int], keys: set[tuple[str, int, bytes]], final: Final
+    def _check_every_ack_has_output(
+        self,
+        judged: QueueOutcome,
+        published: Mapping[Message, int],
+        keys: set[tuple[str, int, bytes]],
+        final: FinalState,
     ) -> None:
         """Check that every acknowledged message has an output record, or shares a deduplication key with one that
         has."""
@@ -377,7 +387,7 @@ class EffectivelyOnce(Invariant):
                 )
 
 
-class DeadLetters(Invariant):
+class DeadLettersReachTopic(Invariant):
     """Q9: dead-lettered messages reach the dead-letter topic.
 
     Every dead letter that is still in its queue at the end has a copy in that topic. A message has at least as many
@@ -389,24 +399,26 @@ class DeadLetters(Invariant):
 
     name = "Q9 dead letters"
 
-    def check_final(self, final: Final) -> None:
-        expected: set[LetterOf] = set()
+    def check_final(self, final: FinalState) -> None:
+        expected: set[DeadLetterOrigin] = set()
         for judged in final.queues:
             if judged.plan.settings.has_dead_letters:
                 for partition in final.logs:
                     group = judged.groups.get(partition_name(partition))
                     if group is not None:
-                        expected |= self._check(judged, partition, group, final)
+                        expected |= self._check_partition(judged, partition, group, final)
         unknown = sorted(final.letters.keys() - expected)
         self.require(not unknown, f"{unknown[:1]}: the message was never parked, but is among the dead letters")
 
-    def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
+    def _check_partition(
+        self, judged: QueueOutcome, partition: Partition, group: Group, final: FinalState
+    ) -> set[DeadLetterOrigin]:
         where = partition_name(partition)
-        copied = set[LetterOf]()
+        copied = set[DeadLetterOrigin]()
         originals = {offset: record for offset, record, _ in visible_records(final.logs[partition][0])}
         given_up = final.oracle.record.given_up.get(where, set())
         for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
-            of = LetterOf(judged.history.name, where, offset)
+            of = DeadLetterOrigin(judged.history.name, where, offset)
             letters = final.letters.get(of, [])
             self.require(
                 letters or offset not in group.state.parked.offsets or offset in given_up,
@@ -445,12 +457,12 @@ class Limits(Invariant):
 
     name = "Q11 limits of a group"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for judged in final.queues:
             for partition, group in judged.groups.items():
-                self._check(f"{judged.history.name}, {partition}", judged, group, judged.truths[partition])
+                self._check_partition(f"{judged.history.name}, {partition}", judged, group, judged.truths[partition])
 
-    def _check(self, where: str, judged: QueueOutcome, group: Group, truth: QueueLog) -> None:
+    def _check_partition(self, where: str, judged: QueueOutcome, group: Group, truth: ReplayedQueueLog) -> None:
         settings = judged.plan.settings
         for offset, wall_ms in group.aged.items():
             age_ms = wall_ms - truth.appended[offset]
@@ -473,7 +485,7 @@ class Limits(Invariant):
             self.require(early_ms <= 0, f"{where} offset {offset}: it was delivered {early_ms} ms before it was due")
         for offset, wall_ms in group.expired_at.items():
             self.require(
-                offset in truth.expires or _is_too_old(settings, truth, offset, wall_ms),
+                offset in truth.expires or _has_reached_ttl(settings, truth, offset, wall_ms),
                 f"{where} offset {offset}: it was parked as expired before its time to live was over",
             )
         for (offset, life), deliveries in group.exhausted.items():
@@ -498,7 +510,7 @@ class OneActiveWorker(Invariant):
 
     name = "Q12 one active worker"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for judged in final.queues:
             for delivery in judged.history.deliveries if judged.plan.settings.single_active_worker else ():
                 others = judged.groups[delivery.partition].beside[delivery.lease]
@@ -509,7 +521,7 @@ class OneActiveWorker(Invariant):
                 )
 
 
-class OwnLeases(Invariant):
+class LeaseDeadlinesHonored(Invariant):
     """Q13: a worker holds a message exactly until the most recently set lease deadline, whether that was set for the
     one message or for its whole batch. Time is measured by the clock in the log entries.
 
@@ -520,7 +532,7 @@ class OwnLeases(Invariant):
 
     name = "Q13 own leases"
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         for judged in final.queues:
             for partition, group in judged.groups.items():
                 for wrong in group.holdings.wrong:

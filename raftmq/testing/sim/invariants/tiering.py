@@ -6,20 +6,20 @@ from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition import commands
 from raftmq.core.records.log_entry import CorruptEntry, decode
 from raftmq.core.records.manifest import RemoteSegment
-from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.file_format import decode_index, index_bytes, iterate_block_entries
 from raftmq.node.tiering import layout
 from raftmq.testing.sim.invariants.base import ReplicaObservation
-from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, Histories
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLog, CommittedLogs
 
 
-class EvictedRecords:
-    def __init__(self, histories: Histories) -> None:
+class EvictionChecker:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
-        self._verified: dict[str, tuple[RemoteSegment, bytes]] = {}
-        self._passed: dict[tuple[int, GroupId], tuple[object, ...]] = {}
+        self._verified_segments: dict[str, tuple[RemoteSegment, bytes]] = {}
+        self._last_passed_inputs: dict[tuple[int, GroupId], tuple[object, ...]] = {}
         """What the last successful check of each replica depended on."""
 
-    def problem(self, sight: ReplicaObservation, newest_start: Offset) -> str:
+    def describe_unreadable_record(self, sight: ReplicaObservation, newest_start: Offset) -> str:
         """Describe a record that the replica has evicted and cannot read back, or return an empty string.
 
         The replica's manifest must name an object for each record from its log start on. From `newest_start` on, which
@@ -40,28 +40,28 @@ class EvictedRecords:
             sight.process.object_store.requests["delete"],
             len(objects),
         )
-        if self._passed.get(place := (sight.process.number, sight.group_id)) == inputs:
+        if self._last_passed_inputs.get(place := (sight.process.number, sight.group_id)) == inputs:
             return ""
-        for segment in manifest.after_offset(offset):
+        for segment in manifest.segments_after_offset(offset):
             if offset >= end or segment.first_offset > offset:
                 break
             key = layout.segment_key(sight.process.core.controller.cluster_id, sight.group_id, segment.name)
-            if segment.next_offset > newest_start and self._verified.get(key) != (segment, objects.get(key)):
+            if segment.next_offset > newest_start and self._verified_segments.get(key) != (segment, objects.get(key)):
                 if key not in objects:
                     return f"offset {offset} was evicted, but the bucket has no object {key}"
-                if problem := _difference(
+                if problem := _describe_segment_mismatch(
                     self._histories.for_group(sight.group_id), segment, objects[key], newest_start
                 ):
                     return f"offset {offset} was evicted, but {key} {problem}"
-                self._verified[key] = segment, objects[key]
+                self._verified_segments[key] = segment, objects[key]
             offset = segment.next_offset
         if offset < end:
             return f"offset {offset} was evicted, but the manifest has no segment for it"
-        self._passed[place] = inputs
+        self._last_passed_inputs[place] = inputs
         return ""
 
 
-def _difference(history: CommittedLog, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
+def _describe_segment_mismatch(history: CommittedLog, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
     later = (history.entry(LogIndex(index)) for index in range(segment.last_index + 1, len(history.chains)))
     proposed = (
         commands.decode(entry.inline, entry.version)
@@ -74,7 +74,7 @@ def _difference(history: CommittedLog, segment: RemoteSegment, content: bytes, l
         stored = [
             decode(entry.row, content[entry.payload_at : entry.payload_at + entry.payload_bytes])
             for block in decode_index(content[-index_bytes(segment.blocks) :], segment.index_crc)
-            for entry in split_rows(block, content[block.position : block.position + block.rows_bytes], 0)
+            for entry in iterate_block_entries(block, content[block.position : block.position + block.rows_bytes], 0)
         ]
     except CorruptEntry as error:
         return f"is damaged: {error}"

@@ -19,15 +19,15 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.models.client_history import Partition, Unit
+from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation
+from raftmq.testing.sim.models.client_history import ClientTransaction, Partition
 from raftmq.testing.sim.models.queue_model import replay
-from raftmq.testing.sim.scenarios.retention_scenario import Histories
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs
 from raftmq.v1 import types_pb2
 
 
 @dataclass(slots=True)
-class _Partition:
+class _PartitionTransactions:
     """The transactions of a partition, derived directly from its committed log."""
 
     ends: list[Offset] = field(default_factory=lambda: [Offset(0)])
@@ -36,7 +36,7 @@ class _Partition:
     """Maps each producer to the first offset of its open transaction."""
 
 
-class StableEnd(Invariant):
+class LastStableOffsetCorrect(Invariant):
     """T4: on every replica, the last stable offset is the start of the first open transaction, so it never decreases.
 
     No exception.
@@ -45,10 +45,10 @@ class StableEnd(Invariant):
     name = "T4 stable end"
 
     def __init__(self) -> None:
-        self._partitions: dict[GroupId, _Partition] = {}
+        self._partitions: dict[GroupId, _PartitionTransactions] = {}
 
     def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        partition = self._partitions.setdefault(sight.group_id, _Partition())
+        partition = self._partitions.setdefault(sight.group_id, _PartitionTransactions())
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
@@ -78,7 +78,7 @@ class StableEnd(Invariant):
             )
 
 
-class Decisions(Invariant):
+class MarkersMatchDecisions(Invariant):
     """T5: a transaction is decided once, by an entry in its coordinator's log, and every marker in a partition agrees
     with that decision.
 
@@ -87,33 +87,33 @@ class Decisions(Invariant):
 
     name = "T5 decisions"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
-        self._machines: dict[GroupId, TransactionsMachine] = {}
+        self._replayed_coordinators: dict[GroupId, TransactionsMachine] = {}
         """The coordinators' state machines, replayed from their committed logs."""
-        self._decided: dict[tuple[int, int, int], bool] = {}
+        self._commit_decisions: dict[tuple[int, int, int], bool] = {}
         """Whether each transaction was committed, keyed by producer, epoch and number."""
         self._ends: set[tuple[int, int, int, bool]] = set()
         """The markers that partitions may receive: the producer, its next epoch, the number, and whether it commits."""
-        self._found: dict[tuple[int, int, int, bool], str] = {}
+        self._found_markers: dict[tuple[int, int, int, bool], str] = {}
         """The markers found in partitions, each with its first location."""
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         if not isinstance(sight.group.machine, TransactionsMachine):
             return
-        machine = self._machines.setdefault(sight.group_id, TransactionsMachine())
+        machine = self._replayed_coordinators.setdefault(sight.group_id, TransactionsMachine())
         history = self._histories.for_group(sight.group_id)
         for index in range(machine.applied_index + 1, len(history.chains)):
             for result in machine.apply(history.entry(LogIndex(index))):
                 if isinstance(result, Transaction) and result.ended is not None and result.state.is_ending:
-                    self._decide(result)
+                    self._record_decision(result)
 
-    def _decide(self, transaction: Transaction) -> None:
+    def _record_decision(self, transaction: Transaction) -> None:
         last = transaction.ended
         assert last is not None
         self._ends.add((last.producer_id, last.epoch_after, last.number, last.commit))
         if last.epoch_after > last.epoch or last.number:
-            first = self._decided.setdefault((last.producer_id, last.epoch, last.number), last.commit)
+            first = self._commit_decisions.setdefault((last.producer_id, last.epoch, last.number), last.commit)
             self.require(first == last.commit, f"{last} contradicts an earlier decision for this transaction")
 
     def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
@@ -121,14 +121,14 @@ class Decisions(Invariant):
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
                 end = header.producer_id, header.producer_epoch, header.first_sequence, bool(header.flags & FLAG_COMMIT)
-                self._found.setdefault(end, f"entry {entry.index} of group {sight.group_id}")
+                self._found_markers.setdefault(end, f"entry {entry.index} of group {sight.group_id}")
 
-    def check_final(self, final: Final) -> None:
-        for end, where in self._found.items():
+    def check_final(self, final: FinalState) -> None:
+        for end, where in self._found_markers.items():
             self.require(end in self._ends, f"{where} ends a transaction as {end}, but no coordinator decided that")
 
 
-class EqualCoordinators(Invariant):
+class TransactionCoordinatorsAgree(Invariant):
     """T6: transaction coordinator replicas that have applied the same entries have the same state for every
     transactional id. Loading another replica's stored state gives that same state.
 
@@ -142,7 +142,11 @@ class EqualCoordinators(Invariant):
 
     def on_replica_changed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
-        if not isinstance(machine, TransactionsMachine) or machine.applied_index == 0 or not sight.has_applied:
+        if (
+            not isinstance(machine, TransactionsMachine)
+            or machine.applied_index == 0
+            or not sight.has_applied_new_entries
+        ):
             return
         at = (sight.group_id, machine.applied_index)
         state = dict(machine.transactions)
@@ -163,7 +167,7 @@ class EqualCoordinators(Invariant):
             )
 
 
-class OneFate(Invariant):
+class AtomicAcksAndOffsets(Invariant):
     """T7: a transaction's queue acknowledgements and offset commits take effect if and only if its records do.
 
     At most one committed transaction acknowledges a message. Exceptions: a request without a response may or may not be
@@ -172,18 +176,18 @@ class OneFate(Invariant):
 
     name = "T7 one fate"
 
-    def __init__(self, histories: Histories) -> None:
+    def __init__(self, histories: CommittedLogs) -> None:
         self._histories = histories
 
-    def check_final(self, final: Final) -> None:
+    def check_final(self, final: FinalState) -> None:
         units = [unit for unit in final.oracle.transactions if unit.acknowledged or unit.offsets]
         if not units:
             return
         stored = {value for records in final.read.values() for _, value, _ in records}
         counting = [unit for unit in units if _is_committed(unit, stored)]
         for partition, logs in final.logs.items():
-            final.oracle.counts["messages billed"] += self._check_messages(partition, logs[0], counting)
-        counted = self._counted_offsets()
+            final.oracle.counts["messages billed"] += self._check_acknowledged_messages(partition, logs[0], counting)
+        counted = self._ever_committed_offsets()
         final.oracle.counts["offsets committed in transactions"] += len(counted)
         for unit in counting:
             lost = [offset for offset, is_sure in unit.offsets.items() if is_sure and offset not in counted]
@@ -193,12 +197,14 @@ class OneFate(Invariant):
             not strange, f"the consumer offsets {sorted(strange)} were committed, but their transactions were not"
         )
 
-    def _check_messages(self, partition: Partition, log: list[LogEntry], counting: list[Unit]) -> int:
+    def _check_acknowledged_messages(
+        self, partition: Partition, log: list[LogEntry], counting: list[ClientTransaction]
+    ) -> int:
         """Check the messages that transactions acknowledged, and return their number."""
         truth = replay(log)
         done = {offset for group in truth.groups.values() for offset in group.transacted}
         tried = set[int]()
-        billed = dict[int, Unit]()
+        billed = dict[int, ClientTransaction]()
         for unit in counting:
             for (where, offset), is_sure in unit.acknowledged.items():
                 if where != partition:
@@ -217,7 +223,7 @@ class OneFate(Invariant):
         )
         return len(done)
 
-    def _counted_offsets(self) -> set[int]:
+    def _ever_committed_offsets(self) -> set[int]:
         """Replay the group coordinators' logs, and return every offset that a consumer group ever committed."""
         topic = self._histories.metadata().topics.get(GROUPS_TOPIC)
         counted = set[int]()
@@ -231,7 +237,7 @@ class OneFate(Invariant):
         return counted
 
 
-def _is_committed(unit: Unit, stored: set[bytes]) -> bool:
+def _is_committed(unit: ClientTransaction, stored: set[bytes]) -> bool:
     """Return whether a transaction is committed.
 
     If its client does not know, this is inferred from its records, of which one was acknowledged.

@@ -18,7 +18,15 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
 from raftmq.testing.clients.outcomes import outcome_of
-from raftmq.testing.history.history import NEVER, History, Latest, Queue, Replica, TopicOperation, Transaction
+from raftmq.testing.history.history import (
+    NEVER,
+    History,
+    OffsetBoundsResponse,
+    Queue,
+    ReplicaFingerprint,
+    TopicOperation,
+    Transaction,
+)
 from raftmq.testing.history.history import Outcome as Sure
 from raftmq.testing.history.properties.log_integrity import fingerprints
 from raftmq.testing.sim.scenarios.retention_scenario import records
@@ -64,7 +72,7 @@ class Send:
     """Whether the send failed with an error that says that it was committed anyway."""
 
     @property
-    def is_promised(self) -> bool:
+    def is_durably_acknowledged(self) -> bool:
         """Whether the record was acknowledged at a level that survives the loss of a node."""
         return self.answer is Answer.OK and self.acks in (Acks.ALL, Acks.QUORUM)
 
@@ -107,7 +115,7 @@ class PublishedResults:
 
 
 @dataclass(slots=True)
-class Unit:
+class ClientTransaction:
     """A transaction as its client sees it."""
 
     name: str
@@ -148,7 +156,7 @@ class KeyedRead:
 Operation: TypeAlias = Send | OutOfRange | TopicChange
 
 
-class Oracle:
+class OperationRecorder:
     """Records the client operations of one run.
 
     `heard` is called for sends, rejected reads and topic changes, so that invariants can check them immediately.
@@ -158,7 +166,7 @@ class Oracle:
         self.record = History()
         """The requests and responses of clients. Sends are added when ``history`` is called."""
         self._clock = clock
-        self._last = 0
+        self._last_time = 0
         self.sends: dict[bytes, Send] = {}
         self.ends: dict[Partition, int] = {}
         """One more than the highest offset acknowledged, by partition."""
@@ -167,23 +175,23 @@ class Oracle:
         self.left_at: dict[str, int] = {}
         """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []
-        self.transactions: list[Unit] = []
+        self.transactions: list[ClientTransaction] = []
         self.keyed: list[KeyedRecord] = []
         """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
         self.keyed_reads: list[KeyedRead] = []
         self.table: dict[bytes, bytes] | None = None
         self.counts: Counter[str] = Counter()
-        self._values: dict[bytes, int] = {}
-        self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}
+        self._numbers_by_value: dict[bytes, int] = {}
+        self._consumer_positions: dict[tuple[str, Partition], tuple[int, int]] = {}
         """Maps each consumer to its session and the next offset in that session."""
-        self._polled = blake2b(digest_size=8)
+        self._polled_records_hash = blake2b(digest_size=8)
         """A hash over every record that consumers received, in order."""
-        self._heard = heard
+        self._operation_listener = heard
 
-    def new_time(self) -> int:
+    def next_unique_time(self) -> int:
         """Return the current time in microseconds. Each call returns a new value, so events are totally ordered."""
-        self._last = max(self._clock(), self._last + 1)
-        return self._last
+        self._last_time = max(self._clock(), self._last_time + 1)
+        return self._last_time
 
     # -- records -----------------------------------------------------------------------------------------------------
 
@@ -194,53 +202,53 @@ class Oracle:
         """
         assert value not in self.sends, "values are unique"
         client = client or f"client of {value.decode()}"
-        send = self.sends[value] = Send(value, partition, acks, client, self.new_time())
+        send = self.sends[value] = Send(value, partition, acks, client, self.next_unique_time())
         return send
 
     def note_send_succeeded(self, send: Send, receipt: RecordReceipt) -> None:
         send.answer, send.offset, send.epoch = Answer.OK, receipt.offset, receipt.leader_epoch
         send.log_index, send.replicas = receipt.batch.log_index, receipt.replicas
-        send.returned = self.new_time()
+        send.returned = self.next_unique_time()
         self.counts["records acknowledged"] += 1
         if receipt.duplicate:
             self.counts["duplicates answered"] += 1
         if receipt.batch.attempts > 1:
             self.counts["records retried"] += 1
-        self._heard(send)
-        if send.is_promised and send.offset is not None:
+        self._operation_listener(send)
+        if send.is_durably_acknowledged and send.offset is not None:
             self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
 
     def note_send_failed(self, send: Send, error: BaseException) -> None:
         """Record that a send returned an error, as either a certain failure or an unknown outcome."""
-        send.answer, send.returned = Answer.from_error(error), self.new_time()
+        send.answer, send.returned = Answer.from_error(error), self.next_unique_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
         send.reason = error.reason if isinstance(error, RaftmqError) else repr(error)
         self.counts[f"records {send.answer.value}"] += 1
         self.counts[f"error {send.reason}"] += 1
-        self._heard(send)
+        self._operation_listener(send)
 
     def note_polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
         """Record that a consumer, which expected the offset `expected`, received a record."""
         self.counts["records consumed"] += 1
-        self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
-        session, following = self._positions.get((client, partition), (0, -1))
+        self._polled_records_hash.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
+        session, following = self._consumer_positions.get((client, partition), (0, -1))
         session += expected != following
         reader = self.record.readers.number_for(f"{client} of {partition_name(partition)} session {session}")
         at = self.record.partitions.number_for(partition_name(partition))
-        value = self._number(record.value or b"")
+        value = self._number_for_value(record.value or b"")
         self.record.positions.setdefault((reader, at), expected)
-        self.record.polls.add(reader, at, self.new_time(), record.offset, value, 0)
-        self._positions[client, partition] = session, record.offset + 1
+        self.record.polls.add(reader, at, self.next_unique_time(), record.offset, value, 0)
+        self._consumer_positions[client, partition] = session, record.offset + 1
 
-    def _number(self, value: bytes) -> int:
+    def _number_for_value(self, value: bytes) -> int:
         """Return the number that stands for a value in the history."""
-        number = self._values.get(value)
+        number = self._numbers_by_value.get(value)
         if number is None:
-            number = self._values[value] = len(self._values)
+            number = self._numbers_by_value[value] = len(self._numbers_by_value)
             self.record.texts[number] = repr(value)
         return number
 
-    def out_of_range(self, partition: Partition, offset: int, error: OffsetOutOfRange) -> int:
+    def note_out_of_range(self, partition: Partition, offset: int, error: OffsetOutOfRange) -> int:
         """Record a rejected read and return the offset to continue from.
 
         Re-raises the error unless `offset` is too low.
@@ -250,7 +258,7 @@ class Oracle:
         if answer.start <= offset:
             raise error
         self.counts["reads below the log start"] += 1
-        self._heard(answer)
+        self._operation_listener(answer)
         return answer.start
 
     def outcomes(self) -> Iterator[bytes]:
@@ -260,49 +268,51 @@ class Oracle:
         for send in self.sends.values():
             answer = send.answer.value, send.offset, send.epoch, send.log_index, send.replicas, send.reason
             yield send.value + repr(answer).encode()
-        yield self._polled.digest()
+        yield self._polled_records_hash.digest()
         yield repr(sorted(self.counts.items())).encode()
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
     def begin_offsets_request(self) -> int:
         """Record that a client requests the end offsets of partitions, and return the time of the request."""
-        return self.new_time()
+        return self.next_unique_time()
 
-    def note_bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
+    def note_offset_bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
         """Record the response to an end offset request. If any replica may answer, `least` is the lowest valid end
         offset.
         """
         self.counts["bounds answered"] += len(answers)
-        now = self.new_time()
+        now = self.next_unique_time()
         for offsets in answers:
             partition = self.record.partitions.number_for(f"{topic}/{offsets.partition}")
-            latest = Latest(since, now, partition, offsets.log_start_offset, offsets.high_watermark, least)
+            latest = OffsetBoundsResponse(
+                since, now, partition, offsets.log_start_offset, offsets.high_watermark, least
+            )
             self.record.latest.append(latest)
 
     # -- topics ------------------------------------------------------------------------------------------------------
 
     def begin_topic_change(self, action: Literal["create", "delete"], name: str) -> TopicChange:
-        change = TopicChange(action, name, TopicOperation(action, name, self.new_time()))
+        change = TopicChange(action, name, TopicOperation(action, name, self.next_unique_time()))
         self.record.topics.append(change.told)
-        self._heard(change)
+        self._operation_listener(change)
         return change
 
     def note_topic_changed(self, change: TopicChange, topic_id: int = 0) -> None:
         change.answer = Answer.OK
         change.topic_id = topic_id
         self.counts[f"topics {change.action}d"] += 1
-        change.told.returned = self.new_time()
+        change.told.returned = self.next_unique_time()
         change.told.outcome = Sure.OK
         change.told.topics = {change.name: topic_id} if topic_id else {}
-        self._heard(change)
+        self._operation_listener(change)
 
     def note_topic_change_failed(self, change: TopicChange, error: RaftmqError) -> None:
         """Record that a topic change failed, as far as its client knows."""
         change.answer = Answer.from_error(error)
         self.counts[f"topics {error.reason}"] += 1
-        change.told.returned, change.told.outcome = self.new_time(), outcome_of(error)
-        self._heard(change)
+        change.told.returned, change.told.outcome = self.next_unique_time(), outcome_of(error)
+        self._operation_listener(change)
 
     # -- all of it ---------------------------------------------------------------------------------------------------
 
@@ -313,7 +323,7 @@ class Oracle:
             return history
         for send in self.sends.values():
             # An acknowledgement with acks=LEADER guarantees nothing, and an error may state that the record is stored.
-            is_sure = send.is_promised or send.is_surely_stored
+            is_sure = send.is_durably_acknowledged or send.is_surely_stored
             if is_sure:
                 outcome = Sure.OK
             elif send.answer is Answer.FAILED:
@@ -324,7 +334,7 @@ class Oracle:
             history.sends.add(
                 history.clients.number_for(send.client),
                 history.partitions.number_for(partition_name(send.partition)),
-                self._number(send.value),
+                self._number_for_value(send.value),
                 send.invoked,
                 send.returned,
                 outcome,
@@ -332,23 +342,25 @@ class Oracle:
                 send.epoch,
             )
         for unit in self.transactions:
-            stored = [self._number(send.value) for send, receipt in unit.sends if receipt is not None]
-            in_doubt = [self._number(send.value) for send, receipt in unit.sends if receipt is None]
+            stored = [self._number_for_value(send.value) for send, receipt in unit.sends if receipt is not None]
+            in_doubt = [self._number_for_value(send.value) for send, receipt in unit.sends if receipt is None]
             history.transactions.append(Transaction(unit.name, unit.outcome, stored, in_doubt))
         return history
 
     def read(self, partition: Partition, records: Sequence[tuple[int, bytes, int]]) -> None:
         """Record the final read of a partition: the offset, value and leader epoch of each record."""
         for offset, value, epoch in records:
-            self.record.add_stored(partition_name(partition), offset, self._number(value or b""), epoch)
+            self.record.append_to_final_log(
+                partition_name(partition), offset, self._number_for_value(value or b""), epoch
+            )
 
     def note_replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
         """Record a node's copy of a partition once the cluster is idle."""
-        rows = [(offset, self._number(value or b""), term) for offset, value, term in records(entries)]
+        rows = [(offset, self._number_for_value(value or b""), term) for offset, value, term in records(entries)]
         chain = blake2b(repr([entry.row for entry in entries]).encode(), digest_size=8).hexdigest()
         end = entries[-1].next_offset if entries else 0
         self.record.replicas.append(
-            Replica(node, partition_name(partition), len(entries), chain, end, fingerprints(rows))
+            ReplicaFingerprint(node, partition_name(partition), len(entries), chain, end, fingerprints(rows))
         )
 
 

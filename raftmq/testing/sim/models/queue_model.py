@@ -16,27 +16,27 @@ from typing import NamedTuple
 
 from raftmq.common.ids import QueueId, Term
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.command_codec import read_settles
+from raftmq.core.partition.queues.command_codec import read_settlements
 from raftmq.core.partition.queues.command_handlers import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.core.partition.queues.commands import (
-    Cancel,
+    CancelScheduled,
     Cause,
     Done,
     Drop,
     Enqueue,
     Grant,
     Granted,
-    Hold,
-    Overflowed,
+    HoldRecordCopy,
+    MarkDeadLettersRouted,
+    OverflowDropped,
     QueueAnswer,
     QueueCommand,
     QueueOp,
     Redriven,
-    Routed,
+    SeekResult,
     Settle,
     Settled,
     SettleKind,
-    Sought,
     Status,
     Sweep,
     Swept,
@@ -55,7 +55,7 @@ from raftmq.testing.sim.workloads.queue_workload import QueuePlan
 from raftmq.v1 import types_pb2
 
 
-class LetterOf(NamedTuple):
+class DeadLetterOrigin(NamedTuple):
     """Identifies the message that a dead letter is a copy of."""
 
     queue: str
@@ -65,7 +65,7 @@ class LetterOf(NamedTuple):
     offset: int
 
 
-class Letter(NamedTuple):
+class DeadLetterRecord(NamedTuple):
     key: bytes
     value: bytes
     reason: str
@@ -73,16 +73,16 @@ class Letter(NamedTuple):
     failures: int
 
 
-def letters_in(entries: Sequence[LogEntry], letters: dict[LetterOf, list[Letter]]) -> None:
+def collect_dead_letters(entries: Sequence[LogEntry], letters: dict[DeadLetterOrigin, list[DeadLetterRecord]]) -> None:
     for _, record, _ in visible_records(entries):
         headers = {header.name.removeprefix(DEAD_LETTER_PREFIX): header.value.decode() for header in record.headers}
         if "group" in headers:
-            of = LetterOf(
+            of = DeadLetterOrigin(
                 f"{headers['topic']}/{headers['group']}",
                 f"{headers['topic']}/{headers['partition']}",
                 int(headers["offset"]),
             )
-            letter = Letter(
+            letter = DeadLetterRecord(
                 record.key, record.value, headers["reason"], int(headers["attempts"]), int(headers["failures"])
             )
             letters.setdefault(of, []).append(letter)
@@ -95,7 +95,7 @@ ACCEPTED = frozenset({Status.OK, Status.DUPLICATE, Status.PARKED, Status.DROPPED
 SAID = {SettleKind.ACK: "ack", SettleKind.RELEASE: "release", SettleKind.RETRY: "retry", SettleKind.PARK: "park"}
 
 
-class Life(NamedTuple):
+class DeliveryCycle(NamedTuple):
     """Identifies one delivery cycle of a message. Resetting the queue's offset or redriving the message starts a new
     cycle, in which the message can be completed once more.
 
@@ -120,9 +120,9 @@ class Group:
     seeks: int = 0
     drives: Counter[int] = field(default_factory=Counter)
     """How often each message was redriven since the last reset of the group."""
-    ended: dict[tuple[int, Life], str] = field(default_factory=dict)
+    ended: dict[tuple[int, DeliveryCycle], str] = field(default_factory=dict)
     """Messages that were dead-lettered, or ended without an acknowledgement, and how."""
-    lives: dict[tuple[int, int], Life] = field(default_factory=dict)
+    lives: dict[tuple[int, int], DeliveryCycle] = field(default_factory=dict)
     """The life of the message in each delivery, by lease and offset."""
     acked: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
     """The lease and the optional deduplication key of each acknowledgement, by offset and era."""
@@ -147,7 +147,7 @@ class Group:
     """The wall time at which each message last left the queue's unfinished messages. Dead letters remain there."""
     expired_at: dict[int, int] = field(default_factory=dict)
     """The wall time at which each message was last dead-lettered as expired."""
-    exhausted: dict[tuple[int, Life], int] = field(default_factory=dict)
+    exhausted: dict[tuple[int, DeliveryCycle], int] = field(default_factory=dict)
     """How many deliveries the log shows for each message that was dead-lettered because it had too many."""
     sizes: dict[int, int] = field(default_factory=dict)
     """The size of each message's value, as its leader enqueued it."""
@@ -171,11 +171,11 @@ class Group:
     """Messages that awaited redelivery when a later one with their key was acknowledged, and the offset of that one."""
     _grants: Counter[int] = field(default_factory=Counter)
 
-    def delivery_cycle(self, offset: int) -> Life:
+    def delivery_cycle(self, offset: int) -> DeliveryCycle:
         """Return a message's delivery cycle: how often the queue's offset was reset, and how often the message
         was redriven since the last reset.
         """
-        return Life(self.seeks, self.drives[offset])
+        return DeliveryCycle(self.seeks, self.drives[offset])
 
     def note_granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
         if answer.lease:
@@ -190,7 +190,7 @@ class Group:
     def note_undelivered(self, offset: int) -> None:
         self._grants[offset] -= 1
 
-    def note_parked(self, offset: int, reason: str, wall_ms: int) -> None:
+    def note_dead_lettered(self, offset: int, reason: str, wall_ms: int) -> None:
         if reason == TOO_MANY_DELIVERIES:
             self.exhausted[offset, self.delivery_cycle(offset)] = self._grants[offset]
         elif reason == QueueCounter.EXPIRED.name:
@@ -203,7 +203,7 @@ class Group:
 
 
 @dataclass(slots=True)
-class QueueLog:
+class ReplayedQueueLog:
     groups: dict[QueueId, Group] = field(default_factory=dict)
     expires: dict[int, int] = field(default_factory=dict)
     """The expiry time of each record that has one, in wall milliseconds, by offset."""
@@ -230,12 +230,12 @@ class QueueLog:
         return self.scheduled.get(offset) or (delay_ms and self.appended[offset] + delay_ms)
 
 
-def replay(entries: Iterable[LogEntry]) -> QueueLog:
+def replay(entries: Iterable[LogEntry]) -> ReplayedQueueLog:
     """Apply a whole log, from its first entry on."""
-    truth = QueueLog()
+    truth = ReplayedQueueLog()
     machine = PartitionMachine()
     for entry in entries:
-        before = {queue_id: _places(group) for queue_id, group in machine.queues.groups.items()}
+        before = {queue_id: _unfinished_and_parked_offsets(group) for queue_id, group in machine.queues.groups.items()}
         frontiers = {queue_id: group.frontier for queue_id, group in machine.queues.groups.items()}
         reserved = {queue_id: _reserved_offsets(group) for queue_id, group in machine.queues.groups.items()}
         holders = {queue_id: set(group.leases.holders) for queue_id, group in machine.queues.groups.items()}
@@ -249,9 +249,9 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
         trim = command if isinstance(command, commands.TrimCommand) and not command.makes_room else None
         if trim is not None:
             truth.gone_below = max(truth.gone_below, trim.log_start_offset)
-        for op, answer in zip(_ops(entry, command, truth) if answers else (), answers, strict=True):
-            _note(truth, machine, entry, op, answer, settled)
-            if isinstance(op, Drop) and isinstance(answer, Overflowed):
+        for op, answer in zip(_queue_ops_in_entry(entry, command, truth) if answers else (), answers, strict=True):
+            _note_queue_op(truth, machine, entry, op, answer, settled)
+            if isinstance(op, Drop) and isinstance(answer, OverflowDropped):
                 group = truth.groups[op.group]
                 dropped = {
                     at for at in before[op.group][0] - set(group.state.open) if at < op.below or at in op.offsets
@@ -277,10 +277,12 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
                 truth.counts["messages acknowledged in transactions"] += len(done)
             if group.state is state:
                 if trim is not None:
-                    _note_trimmed(truth, group, entry, before.get(queue_id, (set(), set()))[0], frontiers.get(queue_id))
+                    _note_trimmed_before_due(
+                        truth, group, entry, before.get(queue_id, (set(), set()))[0], frontiers.get(queue_id)
+                    )
                 acked = {at for of, at in settled if of == queue_id}
-                _note_ends(truth, group, before.get(queue_id, (set(), set())), acked, entry.term)
-                _note_overtaken(truth, group, acked)
+                _note_unacked_removals(truth, group, before.get(queue_id, (set(), set())), acked, entry.term)
+                _note_key_order_violations(truth, group, acked)
                 seen = before.get(queue_id, (set(),))[0] | set(range(frontiers.get(queue_id, 0), state.frontier))
                 group.closed_at.update(dict.fromkeys(seen - set(state.open), entry.wall_ms))
             group.state = state
@@ -288,7 +290,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
     return truth
 
 
-def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None:
+def _note_record(truth: ReplayedQueueLog, offset: int, record: types_pb2.Record) -> None:
     truth.sizes[offset] = len(record.value)
     if record.expires_at_ms:
         truth.expires[offset] = record.expires_at_ms
@@ -298,23 +300,25 @@ def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None
         truth.keys[offset] = record.key
 
 
-def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
+def _note_key_order_violations(truth: ReplayedQueueLog, group: Group, acked: set[int]) -> None:
     """Record violations of per-key ordering: messages that are still unfinished although a later message with the same
     key is in `acked`.
 
     Dead-lettered and redriven messages are exempt.
     """
     state = group.state
-    for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
+    for offset in sorted(acked & truth.keys.keys()) if state.is_key_ordered else ():
         for at in takewhile(offset.__gt__, state.open):
             if truth.keys.get(at) == truth.keys[offset] and at not in state.parked.offsets and not group.drives[at]:
                 group.overtaken.setdefault(at, offset)
 
 
-def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: QueueLog) -> Sequence[QueueOp]:
+def _queue_ops_in_entry(
+    entry: LogEntry, command: commands.PartitionCommand | None, truth: ReplayedQueueLog
+) -> Sequence[QueueOp]:
     """Return the queue commands, such as acknowledgements, in a log entry. `command` is None for a record batch."""
     if entry.kind is EntryKind.DATA:
-        settles = read_settles(entry.inline) if entry.version == VERDICTS_VERSION else ()
+        settles = read_settlements(entry.inline) if entry.version == VERDICTS_VERSION else ()
         truth.together[entry.base_offset] = entry.next_offset, settles
         truth.counts["results published"] += entry.count
         return settles
@@ -323,7 +327,7 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
 
 
 def _record_bulk_removal(
-    truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]
+    truth: ReplayedQueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]
 ) -> None:
     """Record which messages a work queue removed in bulk, because of a backlog overflow, a purge or their age.
     `before` holds the offsets that were unfinished until then."""
@@ -339,7 +343,9 @@ def _record_bulk_removal(
         group.aged.setdefault(max(before), entry.wall_ms)
 
 
-def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
+def _note_trimmed_before_due(
+    truth: ReplayedQueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None
+) -> None:
     """Record a scheduled message as lost if retention deleted it before its delivery time."""
     state = group.state
     gone = before - set(state.open) | set(range(state.frontier if frontier is None else frontier, state.frontier))
@@ -348,7 +354,7 @@ def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[in
             group.lost[offset] = "retention deleted it before its delivery time"
 
 
-def _places(group: QueueGroup) -> tuple[set[int], set[int]]:
+def _unfinished_and_parked_offsets(group: QueueGroup) -> tuple[set[int], set[int]]:
     """Return the offsets of the unfinished messages, and of the dead letters among them."""
     return set(group.open), set(group.parked.offsets)
 
@@ -358,39 +364,41 @@ def _reserved_offsets(group: QueueGroup) -> set[int]:
     return {offset for _, lease in group.leases if lease.producer_id for offset in lease.offsets}
 
 
-def _note(
-    truth: QueueLog, machine: PartitionMachine, entry: LogEntry, op: QueueOp, answer: QueueAnswer,
+def _note_queue_op(
+    truth: ReplayedQueueLog, machine: PartitionMachine, entry: LogEntry, op: QueueOp, answer: QueueAnswer,
     settled: set[tuple[QueueId, int]],
 ) -> None:  # fmt: skip
-    if isinstance(op, Hold):
+    if isinstance(op, HoldRecordCopy):
         truth.counts["records held beside the log"] += isinstance(answer, Done)
         return
     state = machine.queues.groups.get(op.group)
     if state is None:
         return
     group = truth.groups.setdefault(op.group, Group(state))
-    group.holdings.note(op, answer, entry.log_tick, state.settings)
+    group.holdings.apply_and_check(op, answer, entry.log_tick, state.settings)
     match answer:
         case Granted():
             group.note_granted(answer, entry.term, entry.wall_ms)
             keys = [truth.keys[offset] for offset in answer.offsets if offset in truth.keys]
-            truth.counts["messages leased behind one of their key"] += state.is_ordered * (len(keys) - len(set(keys)))
+            truth.counts["messages leased behind one of their key"] += state.is_key_ordered * (
+                len(keys) - len(set(keys))
+            )
         case Settled() if isinstance(op, Settle):
             _note_settlements(truth, group, entry, op, answer, settled)
         case Done() if isinstance(op, Enqueue):
             group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
             group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
-        case Sought():
+        case SeekResult():
             group.note_seek()
             truth.counts["queues sought"] += 1
-        case Done() if isinstance(op, Cancel):
+        case Done() if isinstance(op, CancelScheduled):
             group.cancelled.add(op.offset)
             truth.counts["messages cancelled"] += 1
             if group.due.get(op.offset, 0) <= entry.wall_ms:
                 group.lost[op.offset] = "it was cancelled although its delivery time had passed"
-        case Done() if isinstance(op, Routed):
+        case Done() if isinstance(op, MarkDeadLettersRouted):
             for offset in op.offsets:
-                _note_letter(truth, group, state, entry.term, offset, op)
+                _note_dead_letter_transfer(truth, group, state, entry.term, offset, op)
         case Redriven():
             for offset in answer.offsets:
                 group.ended[offset, group.delivery_cycle(offset)] = "parked"
@@ -400,7 +408,9 @@ def _note(
             truth.counts["messages in a loop left parked"] += len(answer.looping)
 
 
-def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: Routed) -> None:
+def _note_dead_letter_transfer(
+    truth: ReplayedQueueLog, group: Group, state: QueueGroup, term: Term, offset: int, op: MarkDeadLettersRouted
+) -> None:
     """Record that a dead letter was copied or moved from its queue to the dead-letter topic.
 
     Nothing is recorded if the message is no longer a dead letter, was dead-lettered again, or was already recorded.
@@ -421,7 +431,12 @@ def _note_letter(truth: QueueLog, group: Group, state: QueueGroup, term: Term, o
 
 
 def _note_settlements(
-    truth: QueueLog, group: Group, entry: LogEntry, op: Settle, answer: Settled, settled: set[tuple[QueueId, int]]
+    truth: ReplayedQueueLog,
+    group: Group,
+    entry: LogEntry,
+    op: Settle,
+    answer: Settled,
+    settled: set[tuple[QueueId, int]],
 ) -> None:
     keys = op.processed_keys or [b""] * len(op.offsets)
     for offset, status, key in zip(op.offsets, answer.statuses, keys, strict=True):
@@ -447,9 +462,11 @@ def _note_settlements(
             group.ended[offset, group.delivery_cycle(offset)] = "gone" if status is Status.DROPPED else "parked"
 
 
-def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term) -> None:
+def _note_unacked_removals(
+    truth: ReplayedQueueLog, group: Group, before: tuple[set[int], set[int]], acked: set[int], term: Term
+) -> None:
     """Record the messages that a log entry dead-lettered or removed without an acknowledgement."""
-    now = _places(group.state)
+    now = _unfinished_and_parked_offsets(group.state)
     for offset in sorted(now[1] - before[1]):
         group.ended[offset, group.delivery_cycle(offset)] = "parked"
         group.parkings[offset] += 1
@@ -457,7 +474,7 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
         truth.counts["messages parked"] += 1
         if (parked := group.state.parked.get(offset)) and parked.reason in (*UNWORKED, TOO_MANY_DELIVERIES):
             truth.counts[f"messages parked as {parked.reason}"] += 1
-            group.note_parked(offset, parked.reason, parked.wall_ms)
+            group.note_dead_lettered(offset, parked.reason, parked.wall_ms)
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
             continue  # it was parked, and is in the dead-letter topic
@@ -490,26 +507,26 @@ def split_at_resets(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queu
         life = lives_by_token.get((delivery.partition, delivery.lease, delivery.offset))
         if life is not None:
             era(life.era).deliveries.append(
-                delivery._replace(partition=_partition_name_for_life(delivery.partition, life))
+                delivery._replace(partition=_partition_name_for_cycle(delivery.partition, life))
             )
     for settlement in queue.settlements:
         life = lives_by_token.get((settlement.partition, settlement.lease, settlement.offset))
         if life is not None:
             era(life.era).settlements.append(
-                replace(settlement, partition=_partition_name_for_life(settlement.partition, life))
+                replace(settlement, partition=_partition_name_for_cycle(settlement.partition, life))
             )
     for partition, group in truths.items():
         for (offset, life), how in group.ended.items():
-            left = _final_message_state(group, _partition_name_for_life(partition, life), offset, how, life)
+            left = _final_message_state(group, _partition_name_for_cycle(partition, life), offset, how, life)
             era(life.era).left[left.partition, left.offset] = left
     return {eras[number].name: eras[number] for number in sorted(eras)}
 
 
-def _partition_name_for_life(partition: str, life: Life) -> str:
+def _partition_name_for_cycle(partition: str, life: DeliveryCycle) -> str:
     return f"{partition} redriven {life.drives}" if life.drives else partition
 
 
-def _final_message_state(group: Group, partition: str, offset: int, how: str, life: Life) -> LeftoverMessage:
+def _final_message_state(group: Group, partition: str, offset: int, how: str, life: DeliveryCycle) -> LeftoverMessage:
     assert how in ENDED
     records = group.state.records
     letter = group.state.parked.get(offset) if life == group.delivery_cycle(offset) else None
@@ -527,7 +544,7 @@ class QueueOutcome:
     history: Queue
     groups: dict[str, Group]
     """The replayed group, by the partition's name in histories."""
-    truths: dict[str, QueueLog]
+    truths: dict[str, ReplayedQueueLog]
     can_skip: bool
     """Whether the retention of the topic or of another group may remove records before this group completes them."""
 
@@ -563,5 +580,5 @@ def possibly_acknowledged(queue: Queue, partition: str, group: Group) -> set[int
         if settlement.partition == partition
         and settlement.kind == "ack"
         and settlement.outcome is not Outcome.FAIL
-        and group.lives.get((settlement.lease, settlement.offset), Life(-1, 0)).era == group.seeks
+        and group.lives.get((settlement.lease, settlement.offset), DeliveryCycle(-1, 0)).era == group.seeks
     }

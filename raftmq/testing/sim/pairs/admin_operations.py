@@ -24,12 +24,12 @@ from raftmq.testing.sim.pairs.feature_catalog import (
     RECREATION,
     REPLICA_MOVES,
     Feature,
-    pair_state,
-    rejections,
+    incompatible_pairs,
+    pair_coverage_name,
 )
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 
 RETRY_PAUSE_S = 0.1
 
@@ -37,12 +37,12 @@ RETRY_PAUSE_S = 0.1
 class Operator:
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._scratch: TemporaryDirectory[str] | None = None
+        self._backup_temp_dir: TemporaryDirectory[str] | None = None
         self.backups: dict[Feature, tuple[Request, Path]] = {}
         """When each kind of backup was taken, and its directory."""
-        self.operations: dict[Feature, Callable[[Task], Awaitable[None]]] = {
+        self.operations: dict[Feature, Callable[[ClientTask], Awaitable[None]]] = {
             ADDED_PARTITIONS: self._add_partitions,
-            RECREATION: self._recreate,
+            RECREATION: self._recreate_topic,
             REPLICA_MOVES: self._move_replica,
             BACKUP: self._back_up,
             POLICIES: partial(policies.change, context),
@@ -51,21 +51,21 @@ class Operator:
 
     def close(self) -> None:
         """Remove the backups."""
-        if self._scratch is not None:
-            self._scratch.cleanup()
+        if self._backup_temp_dir is not None:
+            self._backup_temp_dir.cleanup()
 
-    async def set_up(self, task: Task) -> None:
+    async def set_up(self, task: ClientTask) -> None:
         """Create the topic, and then request the features that the cluster should reject."""
         context = self._context
-        doubtful = [feature for feature in context.features if rejections(feature, context.features)]
+        doubtful = [feature for feature in context.features if incompatible_pairs(feature, context.features)]
         context.features = [feature for feature in context.features if feature not in doubtful]
         if POLICIES in context.features:
-            await policies.set_first(context, task)
-        await self._create(task)
+            await policies.set_base_policy(context, task)
+        await self._create_topic(task)
         for feature in doubtful:
             await self._try_enable_feature(task, feature)
 
-    async def _try_enable_feature(self, task: Task, feature: Feature) -> None:
+    async def _try_enable_feature(self, task: ClientTask, feature: Feature) -> None:
         """Try to enable `feature` on the topic, and add it to the run's features if that succeeds.
 
         If the cluster rejects an incompatible feature, the error must name the conflicting setting.
@@ -75,17 +75,17 @@ class Operator:
         try:
             await retry_until_done(lambda: task.client.admin.alter_topic(TOPIC, **settings))
         except (InvalidArgument, PreconditionFailed) as error:
-            for pair in rejections(feature, context.features):
+            for pair in incompatible_pairs(feature, context.features):
                 names = list(pair[0].topic_settings) or ["partitions"]
                 if not any(name in error.message for name in names):
                     raise AssertionError(
                         f"the rejection names none of the conflicting settings {names}: {error}"
                     ) from error
-                context.counts[pair_state(pair)] += 1
+                context.counts[pair_coverage_name(pair)] += 1
         else:
             context.features.append(feature)
 
-    async def _create(self, task: Task) -> None:
+    async def _create_topic(self, task: ClientTask) -> None:
         context = self._context
         plan = self._context.plan
         groups = context.queue_groups()
@@ -108,14 +108,14 @@ class Operator:
             )
         )
 
-    async def _add_partitions(self, task: Task) -> None:
+    async def _add_partitions(self, task: ClientTask) -> None:
         context = self._context
         partitions = context.plan.partitions + task.rng.randint(1, 2)
         await retry_until_done(
             lambda: task.client.admin.alter_topic(TOPIC, partitions=partitions, timeout_ms=5 * context.timeout_ms)
         )
 
-    async def _recreate(self, task: Task) -> None:
+    async def _recreate_topic(self, task: ClientTask) -> None:
         context = self._context
 
         async def delete() -> None:
@@ -125,10 +125,10 @@ class Operator:
         recreation = Request(invoked=context.now())
         context.journal.recreations.append(recreation)
         await retry_until_done(delete)
-        await self._create(task)
+        await self._create_topic(task)
         recreation.note_success(context.now())
 
-    async def _move_replica(self, task: Task) -> None:
+    async def _move_replica(self, task: ClientTask) -> None:
         """Start a move. The number of attempts is limited, because the spare node may have been drained."""
         context = self._context
         rng = task.rng
@@ -145,13 +145,13 @@ class Operator:
                     return
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _back_up(self, task: Task) -> None:
+    async def _back_up(self, task: ClientTask) -> None:
         """Take backups, with the code of ``raftmq backup``, until one is complete."""
         context = self._context
         client = task.client
         for attempt in count():
             backup = Request(invoked=context.now())
-            directory = self._directory(str(attempt))
+            directory = self._backup_directory(str(attempt))
             with context.tolerating_errors():
                 taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
@@ -160,10 +160,10 @@ class Operator:
                     return
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _back_up_continuously(self, task: Task) -> None:
-        directory = self._directory("restore point")
+    async def _back_up_continuously(self, task: ClientTask) -> None:
+        directory = self._backup_directory("restore point")
         self.backups[CONTINUOUS_BACKUP] = await continuous_backup.run(self._context, task, directory), directory
 
-    def _directory(self, name: str) -> Path:
-        self._scratch = self._scratch or TemporaryDirectory(prefix="raftmq-sim-")
-        return Path(self._scratch.name, name)
+    def _backup_directory(self, name: str) -> Path:
+        self._backup_temp_dir = self._backup_temp_dir or TemporaryDirectory(prefix="raftmq-sim-")
+        return Path(self._backup_temp_dir.name, name)

@@ -34,7 +34,7 @@ class Position(NamedTuple):
     offset: int | None
 
 
-def id_in(headers: Iterable[tuple[str, bytes]]) -> int:
+def write_id_from_headers(headers: Iterable[tuple[str, bytes]]) -> int:
     return int(dict(headers)[ID_HEADER])
 
 
@@ -62,7 +62,7 @@ class Write(Request):
     key: bytes
     value: bytes | None
     transaction: int | None = None
-    """An index into `Journal.transactions`."""
+    """An index into `RequestHistory.transactions`."""
     receipt: Position | None = None
 
     @property
@@ -71,7 +71,7 @@ class Write(Request):
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Completion(Request):
+class AckOrCommit(Request):
     """A queue worker acknowledged a message, or a consumer committed the offset after it."""
 
     group: str
@@ -92,7 +92,7 @@ class Delivery(NamedTuple):
     """This field and `attempt` are 0 for a consumer group."""
 
 
-class OwnLease(NamedTuple):
+class PerMessageLease(NamedTuple):
     """A lease on a single message, which guarantees a worker exclusive delivery until a deadline."""
 
     delivery: Delivery
@@ -103,13 +103,13 @@ R = TypeVar("R", bound=Request)
 
 
 @dataclass(slots=True)
-class Journal:
+class RequestHistory:
     writes: list[Write] = field(default_factory=list)
     """Indexed by id."""
     transactions: list[Request] = field(default_factory=list)
-    completions: list[Completion] = field(default_factory=list)
+    completions: list[AckOrCommit] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
-    leases: list[OwnLease] = field(default_factory=list)
+    leases: list[PerMessageLease] = field(default_factory=list)
     recreations: list[Request] = field(default_factory=list)
     """Each lasts from the first attempt to delete the topic until the new topic exists."""
 
@@ -119,7 +119,7 @@ class Journal:
         self.writes.append(Write(invoked=now, id=number, key=key, value=value, transaction=transaction))
         return self.writes[-1]
 
-    def restored_from(self, backup: Request) -> Journal:
+    def as_of_backup(self, backup: Request) -> RequestHistory:
         """Return the history of client requests that a cluster restored from `backup` must be consistent with.
 
         What was acknowledged before the backup began is in it. What was requested after the backup ended is not.
@@ -133,7 +133,7 @@ class Journal:
                 return replace(request, outcome=Outcome.INFO, returned=NEVER)
             return request
 
-        return Journal(
+        return RequestHistory(
             writes=[rewound(write) for write in self.writes],
             transactions=[rewound(transaction) for transaction in self.transactions],
             completions=[rewound(completion) for completion in self.completions],

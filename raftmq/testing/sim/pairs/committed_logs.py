@@ -15,9 +15,9 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
-from raftmq.testing.sim.pairs.client_history import Message, id_in
+from raftmq.testing.sim.pairs.client_history import Message, write_id_from_headers
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
-from raftmq.testing.sim.scenarios.retention_scenario import Histories, hidden_entries
+from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs, hidden_entries
 from raftmq.v1 import types_pb2
 
 
@@ -57,10 +57,10 @@ class TopicLogs:
         return {(record.message.partition, record.key): record for record in self.visible}
 
 
-def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
+def topic_logs(histories: CommittedLogs, name: str = TOPIC) -> list[TopicLogs]:
     """Return the logs of every topic that has had the name, oldest first."""
     logs_by_topic: dict[int, TopicLogs] = {}
-    for image in histories.images():
+    for image in histories.metadata_images():
         if (topic := image.topics.get(name)) is not None:
             logs = logs_by_topic.setdefault(topic.topic_id, TopicLogs(topic))
             for before, after in zip(logs.topic.partitions, topic.partitions, strict=False):
@@ -68,8 +68,8 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
             logs.topic = topic
     for logs in logs_by_topic.values():
         for partition in logs.topic.partitions:
-            entries = _entries(histories, partition.group)
-            logs.records += _records(partition.partition, entries)
+            entries = _committed_entries(histories, partition.group)
+            logs.records += _decode_stored_messages(partition.partition, entries)
             logs.ends.append(histories.for_group(partition.group).end)
             logs.trimmed_ms.append(max((entry.wall_ms for entry in entries if _is_trim(entry)), default=0))
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
@@ -78,13 +78,13 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
     return list(logs_by_topic.values())
 
 
-def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, int]:
+def first_committed_offsets(histories: CommittedLogs, topic_id: int) -> dict[int, int]:
     """Return the offset at which the consumer group began, for each partition of a topic that it has begun to read."""
     coordinators = histories.metadata().topics.get(GROUPS_TOPIC)
     first = dict[int, int]()
     for coordinator in () if coordinators is None else coordinators.partitions:
         machine = GroupsMachine()
-        for entry in _entries(histories, coordinator.group):
+        for entry in _committed_entries(histories, coordinator.group):
             machine.apply(entry)
             for group in machine.groups.values():
                 for key, committed in group.offsets.items():
@@ -93,7 +93,7 @@ def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, in
     return first
 
 
-def _entries(histories: Histories, group: GroupId) -> list[LogEntry]:
+def _committed_entries(histories: CommittedLogs, group: GroupId) -> list[LogEntry]:
     history = histories.for_group(group)
     return [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
 
@@ -112,7 +112,7 @@ def _is_compaction(entry: LogEntry) -> bool:
     return entry.kind is EntryKind.COMMAND and entry.version == commands.COMPACT_COMMAND_VERSION
 
 
-def _records(partition: int, entries: list[LogEntry]) -> Iterator[StoredMessage]:
+def _decode_stored_messages(partition: int, entries: list[LogEntry]) -> Iterator[StoredMessage]:
     hidden = hidden_entries(entries)
     for entry in entries:
         if entry.kind is not EntryKind.DATA:
@@ -122,7 +122,7 @@ def _records(partition: int, entries: list[LogEntry]) -> Iterator[StoredMessage]
             continue
         records = decode_records(header, entry.payload)
         for offset, record in zip(record_offsets(header, records, entry.base_offset), records, strict=True):
-            number = id_in((header.name, header.value) for header in record.headers)
+            number = write_id_from_headers((header.name, header.value) for header in record.headers)
             value = record.value if record.HasField("value") else None
             message = Message(number, partition, offset, entry.wall_ms // 1000)
             yield StoredMessage(

@@ -17,13 +17,19 @@ from raftmq.client.transactions import Transaction
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError
-from raftmq.testing.clients.group_member import use_member_ids
-from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, OwnLease, id_in
+from raftmq.testing.clients.group_member import set_member_id_factory
+from raftmq.testing.sim.pairs.client_history import (
+    AckOrCommit,
+    Delivery,
+    Message,
+    PerMessageLease,
+    write_id_from_headers,
+)
 from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTIONS
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.v1 import queue_pb2
 
 WAIT_MS = 300
@@ -32,13 +38,15 @@ RETRY_PAUSE_S = 0.05
 
 
 def message_of(record: ConsumedRecord | QueueMessage) -> Message:
-    return Message(id_in(record.headers), record.partition, record.offset, record.append_time_ms // 1000)
+    return Message(
+        write_id_from_headers(record.headers), record.partition, record.offset, record.append_time_ms // 1000
+    )
 
 
-class TokenWorker:
+class RawRpcQueueWorker:
     """A queue worker that makes single calls to random nodes, so that it knows the outcome of each attempt."""
 
-    def __init__(self, context: Context, task: Task, group: str) -> None:
+    def __init__(self, context: Context, task: ClientTask, group: str) -> None:
         self._context = context
         self._task = task
         self._group = group
@@ -54,15 +62,15 @@ class TokenWorker:
             messages = []
             with context.tolerating_errors():
                 messages = (await self._call(rpc_methods.RECEIVE, request, WAIT_MS)).messages
-            await asyncio.gather(*[self._handle(wire, asked) for wire in messages])
+            await asyncio.gather(*[self._handle_delivery(wire, asked) for wire in messages])
             if not messages:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _handle(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
+    async def _handle_delivery(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
         context = self._context
         rng = self._task.rng
         headers = [(header.name, header.value) for header in wire.record.headers]
-        message = Message(id_in(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
+        message = Message(write_id_from_headers(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
         delivery = Delivery(self._group, message, asked, context.now(), wire.attempt, wire.first_delivery_time_ms)
         context.journal.deliveries.append(delivery)
         earlier, old_token = self._tokens.get((wire.partition, wire.offset), (message, b""))
@@ -76,14 +84,14 @@ class TokenWorker:
             elif self._task.should_stop():
                 await self._acknowledge(message, wire.token)
             elif MESSAGE_LEASES in context.features and rng.random() < 0.4:
-                await self._lease_alone(delivery, wire.token)
+                await self._change_message_lease(delivery, wire.token)
             elif (choice := rng.random()) < 0.15:
                 await self._retry(wire.token)
             elif choice < 0.95:
                 await self._task.rest(rng.choice((0.0, 0.0, 0.1, 1.2)) * context.plan.lease_ms / 1000)
                 await self._acknowledge(message, wire.token)
 
-    async def _lease_alone(self, delivery: Delivery, token: bytes) -> None:
+    async def _change_message_lease(self, delivery: Delivery, token: bytes) -> None:
         """Shorten or prolong the lease of one message, and then either acknowledge it or let the lease expire."""
         context = self._context
         rng = self._task.rng
@@ -92,7 +100,7 @@ class TokenWorker:
         request = queue_pb2.ExtendRequest(tokens=[token], lease=to_duration(lease_ms), alone=True)
         await self._settle(rpc_methods.EXTEND, request)
         context.counts["per-message leases set"] += 1
-        context.journal.leases.append(OwnLease(delivery, asked + 1000 * lease_ms))
+        context.journal.leases.append(PerMessageLease(delivery, asked + 1000 * lease_ms))
         if rng.random() < 0.5:
             await self._task.rest(rng.random() * lease_ms / 2000)
             await self._acknowledge(delivery.message, token)
@@ -102,7 +110,7 @@ class TokenWorker:
 
     async def _acknowledge(self, message: Message, token: bytes) -> None:
         context = self._context
-        completion = Completion(invoked=context.now(), group=self._group, message=message)
+        completion = AckOrCommit(invoked=context.now(), group=self._group, message=message)
         context.journal.completions.append(completion)
         try:
             await self._settle(rpc_methods.ACK, queue_pb2.AckRequest(tokens=[token]))
@@ -122,13 +130,13 @@ class TokenWorker:
         return await channel.call(method, request, timeout_ms=wait_ms + self._context.timeout_ms)
 
 
-async def work_in_transactions(context: Context, task: Task, group: str) -> None:
+async def work_in_transactions(context: Context, task: ClientTask, group: str) -> None:
     """Acknowledge queue messages in transactions that also write an output record, until the task is stopped."""
     writer = Writer(context, task)
 
     async def body(message: QueueMessage, transaction: Transaction, number: int) -> None:
         await transaction.ack(message)
-        await _complete(context, writer, group, message_of(message), transaction, number)
+        await _record_completion_and_output(context, writer, group, message_of(message), transaction, number)
 
     while not task.should_stop():
         with context.tolerating_errors():
@@ -148,19 +156,19 @@ async def work_in_transactions(context: Context, task: Task, group: str) -> None
         await task.rest(RETRY_PAUSE_S)
 
 
-async def _complete(
+async def _record_completion_and_output(
     context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
 ) -> None:
     """Record that a transaction acknowledges `message` or commits its offset, and write an output record for it."""
-    completion = Completion(invoked=context.now(), group=group, message=message, transaction=number)
+    completion = AckOrCommit(invoked=context.now(), group=group, message=message, transaction=number)
     context.journal.completions.append(completion)
-    await writer.send_result(transaction, number)
+    await writer.send_output_record(transaction, number)
 
 
 class Member:
     """A consumer group member that commits after each record, so that it never commits past an undelivered one."""
 
-    def __init__(self, context: Context, task: Task) -> None:
+    def __init__(self, context: Context, task: ClientTask) -> None:
         self._context = context
         self._task = task
         self._writer = Writer(context, task)
@@ -172,22 +180,22 @@ class Member:
         while True:
             with context.tolerating_errors():
                 asked = context.now()
-                async with self._consumer() as consumer:
+                async with self._create_consumer() as consumer:
                     async for record in consumer:
-                        await self._handle(consumer, record, asked)
+                        await self._handle_record(consumer, record, asked)
                         if not task.should_stop() and task.rng.random() < 0.05:
                             break
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    def _consumer(self) -> GroupConsumer:
+    def _create_consumer(self) -> GroupConsumer:
         task = self._task
         consumer = task.client.group_consumer(
             TOPIC, CONSUMER_GROUP_NAME, commit="manual", client_id=task.name, session_timeout_ms=1_500
         )
-        use_member_ids(consumer, lambda: task.rng.randbytes(16).hex())
+        set_member_id_factory(consumer, lambda: task.rng.randbytes(16).hex())
         return consumer
 
-    async def _handle(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:
+    async def _handle_record(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:
         context = self._context
         task = self._task
         message = message_of(record)
@@ -195,11 +203,11 @@ class Member:
         await task.rest(task.rng.choice((0.0, 0.0, 0.3)) * context.plan.pause_ms / 1000)
         may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.should_stop()
         if may_transact and task.rng.random() < 0.4:
-            body = partial(_complete, context, self._writer, CONSUMER_GROUP_NAME, message)
+            body = partial(_record_completion_and_output, context, self._writer, CONSUMER_GROUP_NAME, message)
             if await self._writer.transaction(body, commits=task.rng.random() < 0.7, consumer=consumer):
                 return
         # The outcome of a failed commit stays unknown, because the next commit covers this record too.
-        completion = Completion(invoked=context.now(), group=CONSUMER_GROUP_NAME, message=message)
+        completion = AckOrCommit(invoked=context.now(), group=CONSUMER_GROUP_NAME, message=message)
         context.journal.completions.append(completion)
         await consumer.commit(record)
         completion.note_success(context.now())

@@ -16,7 +16,7 @@ from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.object_store.interface import StoreUnavailable
 from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 
 PACK_BYTES = 1_000
@@ -27,7 +27,7 @@ SPOILED_SHARE = 0.15
 """The share of restore points after which the store loses or damages an object."""
 
 
-async def run(context: Context, task: Task, directory: Path) -> Request:
+async def run(context: Context, task: ClientTask, directory: Path) -> Request:
     """Download a complete, incremental restore point to `directory`, and return when it was taken."""
     rng = task.rng
     client = task.client

@@ -129,7 +129,7 @@ REJECTED: tuple[Pair, ...] = (
 first. If the cluster accepts them, the run uses both features and is judged as usual."""
 
 
-def are_alternatives(feature: Feature, other: Feature) -> bool:
+def are_mutually_exclusive(feature: Feature, other: Feature) -> bool:
     """Whether the two features are different values of one topic setting, so that no topic can have both."""
     return any(other.topic_settings.get(name, value) != value for name, value in feature.topic_settings.items())
 
@@ -137,15 +137,15 @@ def are_alternatives(feature: Feature, other: Feature) -> bool:
 def pairs_of(features: Collection[Feature]) -> Iterator[Pair]:
     """Yield every pair of `features` that can be requested together for one topic."""
     ordered = [feature for feature in FEATURES if feature in features]
-    return (pair for pair in combinations(ordered, 2) if not are_alternatives(*pair))
+    return (pair for pair in combinations(ordered, 2) if not are_mutually_exclusive(*pair))
 
 
-def rejections(feature: Feature, features: Collection[Feature]) -> list[Pair]:
+def incompatible_pairs(feature: Feature, features: Collection[Feature]) -> list[Pair]:
     """Return the incompatible feature pairs that adding `feature` to a topic with `features` would create."""
     return [pair for pair in REJECTED if pair[1] is feature and pair[0] in features]
 
 
-def pair_state(pair: Pair) -> str:
+def pair_coverage_name(pair: Pair) -> str:
     """Return the name of the coverage counter for a pair of features.
 
     It counts the runs in which both features had an effect, or the pair was rejected.
@@ -153,4 +153,4 @@ def pair_state(pair: Pair) -> str:
     return f"pair {'rejected' if pair in REJECTED else 'exercised'}: {pair[0].name} + {pair[1].name}"
 
 
-PAIR_STATES = tuple(map(pair_state, pairs_of(FEATURES)))
+PAIR_STATES = tuple(map(pair_coverage_name, pairs_of(FEATURES)))

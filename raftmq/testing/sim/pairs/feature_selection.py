@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.feature_catalog import (
     STREAM,
     TIERED,
     Feature,
-    are_alternatives,
+    are_mutually_exclusive,
     pairs_of,
 )
 from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan
@@ -64,12 +64,12 @@ class PairPlan:
             node_core.tiering.uploader.interval_s = 0.03
 
 
-def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:
+def draw_pair_plan(rng: Random, plan: Plan) -> PairPlan | None:
     """Decide whether this seed tests combined features. If so, that workload replaces the scenario's other clients."""
     if rng.random() >= SHARE:
         return None
     features = _draw_features(rng)
-    _make_room(rng, plan, features)
+    _adapt_plan_to_features(rng, plan, features)
     partitions: tuple[int, ...] = (1, 2, 2, 3)
     if STREAM in features:  # It needs one partition, and is to be rejected if the topic may have more.
         partitions = (2,) if ADDED_PARTITIONS in features else (1,)
@@ -95,7 +95,11 @@ def _draw_features(rng: Random) -> tuple[Feature, ...]:
     chosen = list(rng.choice(list(pairs_of(FEATURES))))
     share = rng.choice((0.0, 0.2, 0.5))
     for feature in rng.sample(FEATURES, len(FEATURES)):
-        if rng.random() < share and feature not in chosen and not any(are_alternatives(feature, f) for f in chosen):
+        if (
+            rng.random() < share
+            and feature not in chosen
+            and not any(are_mutually_exclusive(feature, f) for f in chosen)
+        ):
             chosen.append(feature)
     for feature in FEATURES:
         if feature in chosen and feature.needs_one_of and not any(other in chosen for other in feature.needs_one_of):
@@ -103,7 +107,7 @@ def _draw_features(rng: Random) -> tuple[Feature, ...]:
     return tuple(feature for feature in FEATURES if feature in chosen)
 
 
-def _make_room(rng: Random, plan: Plan, features: Collection[Feature]) -> None:
+def _adapt_plan_to_features(rng: Random, plan: Plan, features: Collection[Feature]) -> None:
     plan.topics = {}
     plan.producers = []
     plan.thin = []

@@ -17,18 +17,18 @@ from raftmq.errors import NotFound
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 
 CHANGES = 4
 _DELIVERY_LIMIT = 5_000
 
 
-async def set_first(context: Context, task: Task) -> None:
+async def set_base_policy(context: Context, task: ClientTask) -> None:
     """Set the policy with the lowest priority. It exists before the topic, and is never deleted."""
     await retry_until_done(partial(_set, context, task, 0, _DELIVERY_LIMIT))
 
 
-async def change(context: Context, task: Task) -> None:
+async def change(context: Context, task: ClientTask) -> None:
     """Set, replace and delete policies with higher priorities."""
     for _ in range(CHANGES):
         priority = task.rng.randint(1, 2)
@@ -39,14 +39,14 @@ async def change(context: Context, task: Task) -> None:
         await asyncio.sleep(task.rng.uniform(0, 0.1))
 
 
-async def _set(context: Context, task: Task, priority: int, delivery_limit: int) -> None:
+async def _set(context: Context, task: ClientTask, priority: int, delivery_limit: int) -> None:
     definition = {"max-length": 2 * DEPTH_RECORDS, "overflow": "reject-publish", "delivery-limit": delivery_limit}
     await task.client.policies.set(
         f"rank-{priority}", f"^{TOPIC}$", definition, priority=priority, timeout_ms=5 * context.timeout_ms
     )
 
 
-async def _delete(context: Context, task: Task, priority: int) -> None:
+async def _delete(context: Context, task: ClientTask, priority: int) -> None:
     with suppress(NotFound):
         await task.client.policies.delete(f"rank-{priority}", timeout_ms=5 * context.timeout_ms)
 

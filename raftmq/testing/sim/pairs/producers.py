@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.client_history import Position, Request, Write
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 
 TRANSACTION_TIMEOUT_MS = 1_000
 BATCH_RECORDS_MAX = 4
@@ -34,10 +34,10 @@ Body = Callable[[Transaction, int], Awaitable[None]]
 class Writer:
     """Writes records for one client, and adds each write to the request history."""
 
-    def __init__(self, context: Context, task: Task) -> None:
+    def __init__(self, context: Context, task: ClientTask) -> None:
         self._context = context
         self._task = task
-        self._generation = 0
+        self._transactional_id_generation = 0
         """Part of the transactional id, since a client that was fenced cannot use its id again."""
 
     async def produce(self) -> None:
@@ -56,18 +56,20 @@ class Writer:
         rng = self._task.rng
 
         async def body(transaction: Transaction, number: int) -> None:
-            writes = [self._draw(number) for _ in range(rng.randint(2, BATCH_RECORDS_MAX))]
+            writes = [self._draw_record(number) for _ in range(rng.randint(2, BATCH_RECORDS_MAX))]
             await asyncio.wait([await self.send(transaction, write) for write in writes])
 
         while not self._task.should_stop():
             await self.transaction(body, commits=rng.random() < 0.7)
             await self._pause()
 
-    async def abort_into(self, partition: int, count: int) -> None:
+    async def write_aborted_records(self, partition: int, count: int) -> None:
         """Write `count` records to a partition in a transaction, and abort it."""
 
         async def body(transaction: Transaction, number: int) -> None:
-            await asyncio.wait([await self.send(transaction, self._draw(number), partition) for _ in range(count)])
+            await asyncio.wait(
+                [await self.send(transaction, self._draw_record(number), partition) for _ in range(count)]
+            )
 
         await self.transaction(body, commits=False)
 
@@ -116,7 +118,7 @@ class Writer:
         request = Request(invoked=context.now())
         number = len(context.journal.transactions)
         context.journal.transactions.append(request)
-        name = f"{self._task.name}-{self._generation}"
+        name = f"{self._task.name}-{self._transactional_id_generation}"
         try:
             async with self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS) as transaction:
                 has_begun = True
@@ -128,10 +130,10 @@ class Writer:
             request.outcome = Outcome.FAIL
         except RaftmqError as error:
             request.note_failure(context.now(), error)
-            self._generation += isinstance(error, FencedProducer)
+            self._transactional_id_generation += isinstance(error, FencedProducer)
         return has_begun
 
-    async def send_result(self, transaction: Transaction, number: int) -> None:
+    async def send_output_record(self, transaction: Transaction, number: int) -> None:
         """Write an output record in a transaction that consumes a message, to reveal later whether it committed."""
         write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
         await self.send(transaction, write)
@@ -146,9 +148,9 @@ class Writer:
         if DROP_OLDEST in context.features and rng.random() < BURST_SHARE:
             key = b"key %d" % rng.randrange(context.plan.keys)
             return [context.journal.write(context.now(), key) for _ in range(BURST_RECORDS)]
-        return [self._draw() for _ in range(rng.randint(1, BATCH_RECORDS_MAX))]
+        return [self._draw_record() for _ in range(rng.randint(1, BATCH_RECORDS_MAX))]
 
-    def _draw(self, transaction: int | None = None) -> Write:
+    def _draw_record(self, transaction: int | None = None) -> Write:
         context = self._context
         rng = self._task.rng
         key = b"key %d" % rng.randrange(context.plan.keys)

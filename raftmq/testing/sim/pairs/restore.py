@@ -33,7 +33,7 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     cluster.bucket = original.bucket
     cluster.checker.mute()
     cluster.run(original.agenda.now)
-    cluster.skip(pause_ms * 1000)
+    cluster.skip_time(pause_ms * 1000)
     backup = open_backup(directory)
     for loss in backup.manifest.lost:  # The backup has reported them, so restoring it gives them up.
         cluster.checker.histories.for_group(GroupId(loss.group)).given_up.append(
@@ -51,7 +51,7 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
             last_lost = max(lost, default=LogIndex(row.raft_start - 1))
             before = original.checker.histories.for_group(row.group)
             history = cluster.checker.histories.for_group(row.group)
-            history.note(last_lost, before.entry)
+            history.record_up_to(last_lost, before.entry)
             history.given_up += before.given_up
         store.close()
         node.store = store.reopen()

@@ -25,7 +25,7 @@ from raftmq.testing.sim.pairs import feature_catalog, policies, tiering
 from raftmq.testing.sim.pairs.admin_operations import Operator
 from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
-from raftmq.testing.sim.pairs.consumers import Member, TokenWorker, message_of, work_in_transactions
+from raftmq.testing.sim.pairs.consumers import Member, RawRpcQueueWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC, PairPlan
 from raftmq.testing.sim.pairs.invariants import Checks, FinalRead
 from raftmq.testing.sim.pairs.mirror import MirrorRun
@@ -34,12 +34,12 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.pairs.stream_consumer import StreamConsumer
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 
 T = TypeVar("T")
-Work = Callable[[Task], Awaitable[T]]
+Work = Callable[[ClientTask], Awaitable[T]]
 
 YEAR_MS = 365 * 86_400_000
 """Every second run restores its backup this much later."""
@@ -57,11 +57,11 @@ class PairRun:
         self._context = context
         self._cluster = context.cluster
         self._operator = Operator(context)
-        self._mirroring = MirrorRun(context)
+        self._mirror_run = MirrorRun(context)
         self._stream = StreamConsumer(context)
-        self._tasks: list[tuple[Process, Task]] = []
-        self._operating: list[asyncio.Task[None]] = []
-        self._writing: list[asyncio.Task[None]] = []
+        self._tasks: list[tuple[Process, ClientTask]] = []
+        self._operator_tasks: list[asyncio.Task[None]] = []
+        self._writer_tasks: list[asyncio.Task[None]] = []
         self._waiting_for = ""
 
     @classmethod
@@ -71,7 +71,7 @@ class PairRun:
     def close(self) -> None:
         self._operator.close()
 
-    def prime(self) -> None:
+    def create_topic(self) -> None:
         """Create the topic."""
         self._finish("setup", self._operator.set_up)
 
@@ -84,31 +84,33 @@ class PairRun:
             tiering.schedule_faults(cluster.bucket, cluster.agenda, Random(f"store faults {plan.seed}"), plan.safety)
         for feature, operation in self._operator.operations.items():
             if feature in self._context.features:
-                self._operating.append(self._spawn(feature.name, partial(self._operate, operation)))
+                self._operator_tasks.append(
+                    self._spawn_client(feature.name, partial(self._run_delayed_admin_operation, operation))
+                )
 
     def end(self) -> None:
         """Once the faults are over, let the clients finish and judge the run. Raises Violated or RecoveryTimeout."""
         context = self._context
-        self._expect(self._operating, "P8 progress: an operation does not finish")
+        self._wait_for_tasks(self._operator_tasks, "P8 progress: an operation does not finish")
         logs = self._drain_and_check(())
-        self._count_evidence(logs)
+        self._count_feature_coverage(logs)
         for feature, (backup, directory) in self._operator.backups.items():
             context.counts[feature.evidence[0]] += self._check_restore(logs, backup, directory)
         acted = [feature for feature in context.features if all(context.counts[name] for name in feature.evidence)]
         context.counts.update(
-            feature_catalog.pair_state(pair)
+            feature_catalog.pair_coverage_name(pair)
             for pair in feature_catalog.pairs_of(acted)
             if pair not in feature_catalog.REJECTED
         )
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
-    def _spawn(self, name: str, work: Work[T]) -> asyncio.Task[T]:
+    def _spawn_client(self, name: str, work: Work[T]) -> asyncio.Task[T]:
         """Run `work` with a connected client, in a process of its own."""
         cluster = self._cluster
         name = self._context.name_prefix + name.replace(" ", "-")
         process, client = cluster.client(name)
-        task = Task(name, client, cluster.checker.oracle, Random(f"pairs {name} {cluster.plan.seed}"))
+        task = ClientTask(name, client, cluster.checker.oracle, Random(f"pairs {name} {cluster.plan.seed}"))
         self._tasks.append((process, task))
 
         async def connect_and_work() -> T:
@@ -120,42 +122,44 @@ class PairRun:
     def _finish(self, name: str, work: Work[T]) -> T:
         """Run `work` to its end, and return its result."""
         self._waiting_for = f"{name} does not finish"
-        running = self._spawn(name, work)
+        running = self._spawn_client(name, work)
         if not self._cluster.run(LIMIT_MICROS, running.done):
             raise Violated(f"P8 progress: {self._waiting_for}")
         return running.result()
 
-    def _expect(self, tasks: Sequence[asyncio.Task[None]], complaint: str) -> None:
+    def _wait_for_tasks(self, tasks: Sequence[asyncio.Task[None]], complaint: str) -> None:
         self._cluster.expect(LIMIT_MICROS, lambda: all(task.done() for task in tasks), complaint)
 
     def _start_clients(self) -> None:
         context = self._context
-        self._writing.append(self._spawn("producer", lambda task: Writer(context, task).produce()))
+        self._writer_tasks.append(self._spawn_client("producer", lambda task: Writer(context, task).produce()))
         groups = list(context.queue_groups())
         for group in groups:
-            self._spawn(f"worker {group}", partial(self._work, group))
+            self._spawn_client(f"worker {group}", partial(self._run_queue_worker, group))
         if feature_catalog.SHARE_GROUP in context.features:
-            self._spawn("share consumer", partial(self._share, groups[0]))
+            self._spawn_client("share consumer", partial(self._run_share_consumer, groups[0]))
         if feature_catalog.CONSUMER_GROUP in context.features:
-            self._spawn("member", lambda task: Member(context, task).run())
+            self._spawn_client("member", lambda task: Member(context, task).run())
         if feature_catalog.MIRROR in context.features:
-            self._spawn("mirror", self._mirroring.run)
+            self._spawn_client("mirror", self._mirror_run.run)
         if feature_catalog.STREAM in context.features:
-            self._spawn("stream consumer", self._stream.run)
+            self._spawn_client("stream consumer", self._stream.run)
         if feature_catalog.TRANSACTIONS in context.features:
-            self._writing.append(self._spawn("transactor", lambda task: Writer(context, task).transact()))
+            self._writer_tasks.append(self._spawn_client("transactor", lambda task: Writer(context, task).transact()))
             if groups:
                 group = groups[self._cluster.plan.seed % len(groups)]
-                self._writing.append(self._spawn("biller", lambda task: work_in_transactions(context, task, group)))
+                self._writer_tasks.append(
+                    self._spawn_client("biller", lambda task: work_in_transactions(context, task, group))
+                )
 
-    async def _work(self, group: str, task: Task) -> None:
-        await TokenWorker(self._context, task, group).run()
+    async def _run_queue_worker(self, group: str, task: ClientTask) -> None:
+        await RawRpcQueueWorker(self._context, task, group).run()
 
-    async def _share(self, group: str, task: Task) -> None:
+    async def _run_share_consumer(self, group: str, task: ClientTask) -> None:
         process = next(process for process, its_task in self._tasks if its_task is task)
         await ShareConsumer(self._context, task, group, process).run()
 
-    async def _operate(self, operation: Work[None], task: Task) -> None:
+    async def _run_delayed_admin_operation(self, operation: Work[None], task: ClientTask) -> None:
         await asyncio.sleep(task.rng.uniform(0.2, 1.0) * self._cluster.plan.safety / 1e6)
         await operation(task)
 
@@ -170,10 +174,10 @@ class PairRun:
         cluster.run(AFTER_OPERATIONS_MICROS)
         for process, task in self._tasks:
             process.post(task.end)
-        self._expect(self._writing, "P8 progress: a producer does not finish")
+        self._wait_for_tasks(self._writer_tasks, "P8 progress: a producer does not finish")
         read = self._finish("final", self._drain)
         if feature_catalog.MIRROR in self._context.features:
-            self._finish("promotion", self._mirroring.promote)
+            self._finish("promotion", self._mirror_run.promote)
         for process, _ in self._tasks:
             process.kill()
         cluster.checker.check_all_replicas()
@@ -182,7 +186,7 @@ class PairRun:
         Checks(self._context, live, deleted, read).run()
         self._stream.check(live, deleted, read)
         if feature_catalog.MIRROR in self._context.features:
-            self._mirroring.check(logs)
+            self._mirror_run.check(logs)
         read_messages = {message for message, _, _ in read.records}
         for record in live.visible:
             if record.message not in read_messages:
@@ -191,22 +195,22 @@ class PairRun:
                 self._context.counts[f"records removed {'from the log start' if is_trimmed else 'by compaction'}"] += 1
         return logs
 
-    async def _drain(self, task: Task) -> FinalRead:
+    async def _drain(self, task: ClientTask) -> FinalRead:
         """P8: Nothing is stuck. Consumers catch up, every partition accepts a record, and retention and compaction
         finish."""
         context = self._context
         client = task.client
         writer = Writer(self._context, task)
         if feature_catalog.DEPTH_LIMIT in context.features and feature_catalog.TRANSACTIONS in context.features:
-            await self._poll_until(partial(self._backlog, client))
-            await writer.abort_into(0, feature_catalog.DEPTH_RECORDS - 1)
+            await self._poll_until(partial(self._describe_backlog, client))
+            await writer.write_aborted_records(0, feature_catalog.DEPTH_RECORDS - 1)
         for partition in range(len(self._partitions())):
             self._waiting_for = f"partition {partition} accepts no record"
             await writer.write_until_accepted(partition, b"last %d" % partition)
             if context.compacts:
                 await writer.write_until_accepted(partition, b"last %d" % partition, is_tombstone=True)
-        await self._poll_until(partial(self._backlog, client))
-        await self._poll_until(partial(self._describe_unremoved, client))
+        await self._poll_until(partial(self._describe_backlog, client))
+        await self._poll_until(partial(self._describe_unremoved_records, client))
         if feature_catalog.POLICIES in context.features:
             await self._poll_until(partial(policies.describe_unapplied_policies, context))
         self._waiting_for = "the topic cannot be read"
@@ -226,7 +230,7 @@ class PairRun:
                     return
             await asyncio.sleep(POLL_S)
 
-    async def _count_abandoned(self, client: Client, group: str, partition: int) -> int:
+    async def _count_given_up_dead_letters(self, client: Client, group: str, partition: int) -> int:
         """Return the number of a queue's dead letters whose records the operator has given up. They stay parked."""
         history = self._cluster.checker.histories.for_group(self._partitions()[partition].group)
         if not history.given_up:
@@ -234,7 +238,7 @@ class PairRun:
         parked, _ = await client.queues.peek(TOPIC, group, partition)
         return sum(history.is_given_up(message.offset) for message in parked)
 
-    async def _backlog(self, client: Client) -> str:
+    async def _describe_backlog(self, client: Client) -> str:
         """Describe the backlog that is left in a queue or consumer group, or a transaction that is still open."""
         context = self._context
         for partition in self._partitions():
@@ -246,7 +250,9 @@ class PairRun:
                     )
         for group in context.queue_groups():
             for counts in (await client.queues.describe_group(TOPIC, group))[1]:
-                if counts.backlog and counts.backlog > await self._count_abandoned(client, group, counts.partition):
+                if counts.backlog and counts.backlog > await self._count_given_up_dead_letters(
+                    client, group, counts.partition
+                ):
                     return f"queue group {group} does not finish: {counts}"
         if feature_catalog.CONSUMER_GROUP in context.features:
             committed = await client.groups.committed(CONSUMER_GROUP_NAME)
@@ -256,7 +262,7 @@ class PairRun:
                     return f"the consumer group does not get to {message}"
         return self._stream.backlog(await self._read(client)) if feature_catalog.STREAM in context.features else ""
 
-    async def _describe_unremoved(self, client: Client) -> str:
+    async def _describe_unremoved_records(self, client: Client) -> str:
         """Describe records that should be removed by now, and can still be read."""
         read = await self._read(client)
         if self._context.compacts:
@@ -288,7 +294,7 @@ class PairRun:
         context = self._context
         pause_ms = self._cluster.plan.seed % 2 * YEAR_MS
         cluster = restored_cluster(self._cluster, directory, context.plan.restored_nodes, pause_ms)
-        journal = context.journal.restored_from(backup)
+        journal = context.journal.as_of_backup(backup)
         run = PairRun(Context(cluster, context.plan, context.features, journal, "restored-", pause_ms))
         try:
             cluster.start()
@@ -309,7 +315,7 @@ class PairRun:
             self._cluster.trace.add_to_hash(cluster.digest().encode())
             cluster.close()
 
-    def _count_evidence(self, logs: Sequence[TopicLogs]) -> None:
+    def _count_feature_coverage(self, logs: Sequence[TopicLogs]) -> None:
         context = self._context
         counts = self._context.counts
         counts["records in deleted topics"] += sum(len(deleted.records) for deleted in logs[:-1])

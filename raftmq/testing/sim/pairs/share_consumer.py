@@ -13,11 +13,11 @@ from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import reader, writer
 from raftmq.protocols.kafka.wire.message_schemas import APIS
-from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, id_in
+from raftmq.testing.sim.pairs.client_history import AckOrCommit, Delivery, Message, write_id_from_headers
 from raftmq.testing.sim.pairs.consumers import RETRY_PAUSE_S, WAIT_MS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.process import Process
 from raftmq.testing.sim.world.sockets import open_connection
@@ -29,11 +29,11 @@ FETCHES_MAX = 5
 class ShareConsumer:
     """Each of its sessions fetches all partitions from a random node, which serves those that it leads."""
 
-    def __init__(self, context: Context, task: Task, group: str, process: Process) -> None:
+    def __init__(self, context: Context, task: ClientTask, group: str, process: Process) -> None:
         self._context = context
         self._task = task
         self._process = process
-        self._identity = {"group_id": group, "member_id": task.name}
+        self._identity_fields = {"group_id": group, "member_id": task.name}
         self._group = group
 
     async def run(self) -> None:
@@ -64,7 +64,7 @@ class ShareConsumer:
             asked = context.now()
             limits = {"max_records": rng.choice((1, 4)), "max_wait_ms": WAIT_MS}
             response = await self._call(ApiKey.SHARE_FETCH, share_session_epoch=epoch, topics=topics, **limits)
-            messages = list(_messages(response))
+            messages = list(_messages_in_response(response))
             epoch = epoch + 1
             context.journal.deliveries += [Delivery(self._group, message, asked, context.now()) for message in messages]
             if not messages or (not self._task.should_stop() and rng.random() < 0.1):
@@ -76,7 +76,7 @@ class ShareConsumer:
     async def _acknowledge(self, message: Message, topic_id: object, epoch: int) -> None:
         context = self._context
         accepts = self._task.should_stop() or self._task.rng.random() < 0.8
-        completion = Completion(invoked=context.now(), group=self._group, message=message)
+        completion = AckOrCommit(invoked=context.now(), group=self._group, message=message)
         if accepts:
             context.journal.completions.append(completion)
         kind = AcknowledgeType.ACCEPT if accepts else AcknowledgeType.RELEASE
@@ -92,18 +92,20 @@ class ShareConsumer:
         """Send a request in its newest version. Raises OSError or EOFError if the node does not respond."""
         api = APIS[key]
         parts = [struct.pack(">hhihx", key, api.last, 0, 0)]
-        writer(api.fields[0], api.last, flexible=True)(self._identity | fields, parts)
+        writer(api.fields[0], api.last, flexible=True)(self._identity_fields | fields, parts)
         self._writer.write(struct.pack(">i", sum(map(len, parts))) + b"".join(parts))
         async with asyncio.timeout((WAIT_MS + self._context.timeout_ms) / 1000):
             data = await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(4), "big"))
         return reader(api.fields[1], api.last, flexible=True)(data, 5)[0]
 
 
-def _messages(response: Any) -> Iterator[Message]:
+def _messages_in_response(response: Any) -> Iterator[Message]:
     for partition in (partition for topic in response.responses for partition in topic.partitions):
         for batch in kafka_batch.split_batches(partition.records):
             stored = kafka_batch.read_batch(batch)
             base_offset = int.from_bytes(batch[:8], "big")
-            for position, record in enumerate(kafka_batch.record_set(stored.records, stored.header.count).records):
-                number = id_in((header.name, header.value) for header in record.headers)
+            for position, record in enumerate(
+                kafka_batch.decode_record_set(stored.records, stored.header.count).records
+            ):
+                number = write_id_from_headers((header.name, header.value) for header in record.headers)
                 yield Message(number, partition.partition_index, base_offset + position, record.timestamp_ms // 1000)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from raftmq.errors import InternalError, RaftmqError
 from raftmq.settings import QueueSettings
-from raftmq.testing.sim.pairs.client_history import Journal
+from raftmq.testing.sim.pairs.client_history import RequestHistory
 from raftmq.testing.sim.pairs.feature_catalog import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
 from raftmq.testing.sim.pairs.feature_selection import PairPlan
 from raftmq.testing.sim.world.cluster import SimCluster
@@ -22,7 +22,7 @@ class Context:
     plan: PairPlan
     features: list[Feature]
     """The features of the plan, without those that the cluster has rejected."""
-    journal: Journal = field(default_factory=Journal)
+    journal: RequestHistory = field(default_factory=RequestHistory)
     name_prefix: str = ""
     """Keeps the clients of a restored cluster from taking over, and so cleaning up, old transactional ids."""
     pause_ms: int = 0
@@ -48,7 +48,7 @@ class Context:
 
     def now(self) -> int:
         """Return the virtual time in microseconds. No two calls return the same value."""
-        return self.cluster.checker.oracle.new_time()
+        return self.cluster.checker.oracle.next_unique_time()
 
     def wall_ms(self) -> int:
         """Return the virtual time of day, in milliseconds since the Unix epoch."""

@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.committed_logs import TopicLogs
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.invariants import FinalRead
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.sockets import open_connection
 
@@ -35,9 +35,9 @@ class StreamConsumer:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._sessions: list[list[Place]] = []
+        self._deliveries_by_connection: list[list[Place]] = []
 
-    async def run(self, task: Task) -> None:
+    async def run(self, task: ClientTask) -> None:
         """Consume until the process is killed."""
         cluster = self._context.cluster
         process = next(client for client in cluster.clients.values() if client.loop is asyncio.get_running_loop())
@@ -70,7 +70,7 @@ class StreamConsumer:
             "basic.consume_ok": [],
             "basic.deliver": [],
         }
-        self._sessions.append(delivered := list[Place]())
+        self._deliveries_by_connection.append(delivered := list[Place]())
         writer.write(methods.PROTOCOL)
         while True:
             async with asyncio.timeout(SILENCE_S):
@@ -90,7 +90,11 @@ class StreamConsumer:
     def backlog(self, read: FinalRead) -> str:
         """Return a complaint unless one connection has delivered every record of `read`."""
         wanted = {(message.offset, message.id) for message, _, _ in read.records}
-        return "" if any(map(wanted.issubset, self._sessions)) else "the stream's consumer does not get to the end"
+        return (
+            ""
+            if any(map(wanted.issubset, self._deliveries_by_connection))
+            else "the stream's consumer does not get to the end"
+        )
 
     def check(self, live: TopicLogs, deleted: Sequence[TopicLogs], read: FinalRead) -> None:
         """P5: A connection gets the visible records of one topic in order, and skips none that can still be read."""
@@ -98,7 +102,7 @@ class StreamConsumer:
             {(record.message.offset, record.message.id) for record in logs.visible} for logs in (live, *deleted)
         )
         readable = {(message.offset, message.id) for message, _, _ in read.records}
-        for delivered in filter(None, self._sessions):
+        for delivered in filter(None, self._deliveries_by_connection):
             if any(previous[0] >= other[0] for previous, other in pairwise(delivered)):
                 raise Violated(f"P5 deliveries: a stream's offsets do not rise in {delivered}")
             if any(places.issuperset(delivered) for places in earlier):

@@ -7,7 +7,7 @@ from random import Random
 
 from raftmq.config.models import TieredStorage
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
-from raftmq.testing.sim.world.process import Agenda
+from raftmq.testing.sim.world.process import EventQueue
 
 CONFIG = TieredStorage(
     url="s3://sim", segment_bytes=600, segment_ms=100, cache_bytes=4_000, delete_delay_ms=200, sweep_interval_ms=150
@@ -15,7 +15,7 @@ CONFIG = TieredStorage(
 TIMEOUT_S = 0.2
 
 
-def schedule_faults(store: SimObjectStore, agenda: Agenda, rng: Random, micros: int) -> None:
+def schedule_faults(store: SimObjectStore, agenda: EventQueue, rng: Random, micros: int) -> None:
     """Let the store pass through a few states, such as an outage or expired credentials, and recover after `micros`."""
 
     def change(faults: StoreFaults, latency_s: float) -> None:

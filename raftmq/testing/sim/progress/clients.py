@@ -22,7 +22,7 @@ from raftmq.testing.load.connections.base import (
     LoadConnection,
     Queue,
     Rejected,
-    Tally,
+    TrafficCounts,
     User,
 )
 from raftmq.testing.load.connections.kafka import KafkaConnection
@@ -47,7 +47,7 @@ class Application(ABC):
     def __init__(self, cluster: SimCluster, first: int) -> None:
         self.name = f"{self.protocol}-{first}"
         self.process = cluster.client_process(self.name)
-        self.tally = Tally()
+        self.tally = TrafficCounts()
         self.is_sending = True
         self.last_error = "none"
         self._network = cluster.network
@@ -59,7 +59,7 @@ class Application(ABC):
         await self._client.admin.create_topic(self.name, partitions=1)
 
     @abstractmethod
-    async def _send(self) -> None:
+    async def _run_producer(self) -> None:
         """Connect, and call ``_send_numbers``."""
 
     @abstractmethod
@@ -67,7 +67,7 @@ class Application(ABC):
         """Connect, and note each delivery in ``tally``."""
 
     async def run(self) -> None:
-        await asyncio.gather(self._retry(self._send), self._retry(self._read))
+        await asyncio.gather(self._retry(self._run_producer), self._retry(self._read))
 
     async def _retry(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -88,7 +88,7 @@ class Application(ABC):
 class GrpcApplication(Application):
     protocol = "grpc"
 
-    async def _send(self) -> None:
+    async def _run_producer(self) -> None:
         async with self._client.producer(self.name) as producer:
             await self._send_numbers(producer.send)
 
@@ -102,7 +102,7 @@ class GrpcApplication(Application):
 class TransactionalApplication(Application):
     protocol = "transaction"
 
-    async def _send(self) -> None:
+    async def _run_producer(self) -> None:
         await self._send_numbers(self._commit)
 
     async def _commit(self, value: bytes) -> None:
@@ -143,7 +143,7 @@ class _SocketApplication(Application, Generic[ConnectionT]):
         finally:
             connection.close()
 
-    async def _send(self) -> None:
+    async def _run_producer(self) -> None:
         async with self._connect(await self._find_nodes()) as connection:
             await self._send_numbers(lambda value: connection.send(self._queue, [value]))
 

@@ -11,7 +11,7 @@ from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.progress.clients import APPLICATIONS, Application
 from raftmq.testing.sim.progress.link_graphs import draw_cuts
 from raftmq.testing.sim.world.cluster import SimCluster
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 
 WAIT_TIMEOUTS = 10
 """No client may go without an acknowledgement, or without a new message, for more than this many election timeouts."""
@@ -23,7 +23,7 @@ DRAIN_MICROS = 120_000_000
 
 
 @dataclass(slots=True)
-class _Watch:
+class _ClientProgress:
     """Notes when a client's set of `messages` last grew."""
 
     application: Application
@@ -42,7 +42,7 @@ class ProgressRun:
         self._rng = Random(f"link graphs {cluster.plan.seed}")
         self._applications = [create(cluster, node) for create in APPLICATIONS for node in cluster.nodes]
         self._rng.shuffle(self._applications)  # This decides which nodes lead their topics.
-        self._watches: list[_Watch] = []
+        self._client_progress: list[_ClientProgress] = []
 
     def start(self) -> None:
         """Start the applications, and wait until each has read a message."""
@@ -58,33 +58,37 @@ class ProgressRun:
             "without any fault, clients have read nothing",
         )
         for application in self._applications:
-            self._watches.append(_Watch(application, "sender", application.tally.acknowledged, cluster.agenda.now))
-            self._watches.append(_Watch(application, "reader", application.tally.read, cluster.agenda.now))
+            self._client_progress.append(
+                _ClientProgress(application, "sender", application.tally.acknowledged, cluster.agenda.now)
+            )
+            self._client_progress.append(
+                _ClientProgress(application, "reader", application.tally.read, cluster.agenda.now)
+            )
 
-    def freeze_random_graph(self) -> None:
+    def run_with_random_cuts(self) -> None:
         cluster = self._cluster
         replicas = [replica for core in cluster.node_cores for replica in core.replicas.groups.values()]
         groups = [[voter.node for voter in replica.voters()] for replica in replicas]
-        self.freeze(draw_cuts(self._rng, list(cluster.nodes), groups), self._rng.choice(list(Cut)))
+        self.freeze(draw_cuts(self._rng, list(cluster.nodes), groups), self._rng.choice(list(CutMode)))
 
-    def freeze(self, cuts: Iterable[Link], how: Cut) -> None:
+    def freeze(self, cuts: Iterable[Link], how: CutMode) -> None:
         """Run for a while with exactly these links cut. Raises Violated if a client waits too long."""
         cluster = self._cluster
         wanted = sorted(cuts)
-        cluster.note("faults", f"the links {wanted} stay cut: {how.value}")
+        cluster.trace_event("faults", f"the links {wanted} stay cut: {how.value}")
         for link in cluster.network.cuts:
             if link not in wanted:
                 cluster.network.heal(*link)
         for link in wanted:
-            if not cluster.network.is_cut(*link):
+            if not cluster.network.find_cut(*link):
                 cluster.network.cut(*link, how)
         for _ in range(FROZEN_TIMEOUTS * cluster.plan.election_ms * 1000 // SAMPLE_MICROS):
             cluster.run(SAMPLE_MICROS)
-            for watch in self._watches:
-                self._check(watch)
+            for watch in self._client_progress:
+                self._check_client_progress(watch)
         cluster.checker.states["link graphs frozen"] += 1
 
-    def _check(self, watch: _Watch) -> None:
+    def _check_client_progress(self, watch: _ClientProgress) -> None:
         now = self._cluster.agenda.now
         if len(watch.messages) > watch.count:
             watch.count = len(watch.messages)

@@ -16,7 +16,7 @@ from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step
+    from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault
 
 SHARE = 0.2
 """The share of all seeds that have a consumer group."""
@@ -25,7 +25,7 @@ WRONG_CLOCKS = ("clock_rate", "clock_jump", "deposed")
 
 
 @frozen
-class Life:
+class MemberLifetime:
     """The lifetime of one consumer group member's process. Times are microseconds since the fault injection phase
     began."""
 
@@ -68,7 +68,7 @@ class GroupPlan:
     """Whether all monotonic clocks are accurate in this run."""
     is_primed: bool
     """Whether the internal topic exists when the faults begin."""
-    lives: tuple[Life, ...]
+    lives: tuple[MemberLifetime, ...]
 
     def tune(self, node_core: NodeCore) -> None:
         """Apply the consumer group workload's settings to a node that is about to start."""
@@ -85,18 +85,18 @@ def rack_of(plan: Plan, number: int) -> str:
     return f"rack-{number % 2}" if plan.group is not None and plan.group.assignor == "rack_aware" else ""
 
 
-def draw_group(rng: Random, plan: Plan) -> GroupPlan | None:
+def draw_group_plan(rng: Random, plan: Plan) -> GroupPlan | None:
     """Generate the consumer group workload for this random seed, if it has one. `plan` then gets fewer other clients
     and more time.
     """
     if rng.random() >= SHARE:
         return None
-    _make_room(rng, plan)
+    _reduce_other_clients(rng, plan)
     election = plan.election_ms
     is_timely = rng.random() < 0.6
     if is_timely:
         plan.clock_rates = (1000,) * plan.nodes
-        plan.steps = [step for step in plan.steps if not _is_of_clocks(step)]
+        plan.steps = [step for step in plan.steps if not _is_clock_fault(step)]
     session_ms = rng.choice((1_000, 1_000, 1_500))
     return GroupPlan(
         name=rng.choice(("readers", "others")),
@@ -113,15 +113,15 @@ def draw_group(rng: Random, plan: Plan) -> GroupPlan | None:
         trim_ms=int(election * rng.choice((0.2, 0.5))),
         is_timely=is_timely,
         is_primed=rng.random() < 0.8,
-        lives=tuple(sorted(_lives(rng, plan.safety, session_ms), key=lambda life: life.at)),
+        lives=tuple(sorted(_draw_member_lifetimes(rng, plan.safety, session_ms), key=lambda life: life.at)),
     )
 
 
-def _is_of_clocks(step: Step) -> bool:
+def _is_clock_fault(step: ScheduledFault) -> bool:
     return step.kind in WRONG_CLOCKS or (step.kind == "isolate" and step.picks[0] & 3 == 3)
 
 
-def _make_room(rng: Random, plan: Plan) -> None:
+def _reduce_other_clients(rng: Random, plan: Plan) -> None:
     plan.thin = []
     plan.named = []
     plan.published = []
@@ -143,10 +143,10 @@ def _make_room(rng: Random, plan: Plan) -> None:
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]
 
 
-def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
+def _draw_member_lifetimes(rng: Random, safety: int, session_ms: int) -> list[MemberLifetime]:
     """Generate random start times, lifetimes and faults for consumer group members. Some share a static instance id,
     and may therefore fence each other."""
-    lives: list[Life] = []
+    lives: list[MemberLifetime] = []
     for number in range(rng.choice((2, 2, 3))):
         at = rng.randrange(safety // 4)
         instance = f"instance-{number}" if rng.random() < 0.3 else ""
@@ -160,7 +160,7 @@ def _lives(rng: Random, safety: int, session_ms: int) -> list[Life]:
                 case 1:
                     oversleeps = int(session_ms * rng.choice((600, 1_500, 2_000)))
             end = rng.choices(("leave", "kill", "stay"), weights=(4, 3, 2))[0]
-            lives.append(Life(at, length, end, instance, nap, oversleeps, rng.random() < 0.3))
+            lives.append(MemberLifetime(at, length, end, instance, nap, oversleeps, rng.random() < 0.3))
             # The next member may start before this one has left.
             at += length + (rng.randrange(600_000) if rng.random() < 0.6 else -rng.randrange(length))
             if end == "stay":

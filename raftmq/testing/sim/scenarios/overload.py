@@ -31,7 +31,7 @@ class Overload:
         longest = cluster.plan.election_ms * (500 + pick % 2_000)
         self._turn_micros = longest // 4, longest
         self._terms: dict[GroupId, Term] = {}
-        self._acknowledged = 0
+        self._acknowledged_count = 0
 
     def begin(self, length: int) -> None:
         """Start an overload of `length` microseconds. The checks that it schedules raise Violated."""
@@ -39,9 +39,9 @@ class Overload:
             if node.process is not None:
                 node.process.turn_micros = self._turn_micros
         for part in range(1, PARTS):
-            self._cluster.agenda.after(length * part // PARTS, self._check_leaders, part)
+            self._cluster.agenda.after(length * part // PARTS, self._check_leaders_stable, part)
 
-    def _check_leaders(self, part: int) -> None:
+    def _check_leaders_stable(self, part: int) -> None:
         terms = self._newest_terms()
         before = self._terms
         replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
@@ -49,10 +49,10 @@ class Overload:
             raise Violated(f"overload: Raft groups {replaced} changed leaders repeatedly although no node was down")
         sends = self._cluster.checker.oracle.sends.values()
         acknowledged = sum(send.answer is Answer.OK for send in sends)
-        if part > 1 and acknowledged == self._acknowledged:
+        if part > 1 and acknowledged == self._acknowledged_count:
             raise Violated("overload: no record was acknowledged since the previous check")
         self._terms = before or terms
-        self._acknowledged = acknowledged
+        self._acknowledged_count = acknowledged
 
     def _newest_terms(self) -> dict[GroupId, Term]:
         terms: dict[GroupId, Term] = {}

@@ -50,7 +50,7 @@ class RetentionPlan:
     bytes_per_s: int = 1 << 26
 
     @property
-    def forgets(self) -> bool:
+    def removes_records(self) -> bool:
         """Whether retention removes anything in this run."""
         return bool(self.size_bytes or self.age_ms)
 
@@ -92,7 +92,7 @@ class CommittedLog:
     def is_given_up(self, offset: int) -> bool:
         return any(offset in lost for lost in self.given_up)
 
-    def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
+    def record_up_to(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
         """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
         for index in range(len(self.chains), commit + 1):
             log_entry = entry(LogIndex(index))
@@ -148,10 +148,10 @@ class CommittedLog:
         return self._entries[bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)]
 
 
-class Histories:
+class CommittedLogs:
     def __init__(self) -> None:
         self._histories: dict[GroupId, CommittedLog] = {}
-        self._image = MetadataImage()
+        self._metadata_image = MetadataImage()
         self.deleted_below: dict[GroupId, Offset] = {}
         """The offset up to which operators asked to delete records, by group."""
 
@@ -173,11 +173,11 @@ class Histories:
 
         All nodes may still be replaying earlier ones.
         """
-        for image in self.images(self._image):
-            self._image = image
-        return self._image
+        for image in self.metadata_images(self._metadata_image):
+            self._metadata_image = image
+        return self._metadata_image
 
-    def images(self, after: MetadataImage | None = None) -> Iterator[MetadataImage]:
+    def metadata_images(self, after: MetadataImage | None = None) -> Iterator[MetadataImage]:
         """Yield the metadata after each committed entry of the controller, from the start or following `after`."""
         history = self.for_group(CONTROLLER_GROUP)
         image = MetadataImage() if after is None else after
@@ -235,7 +235,7 @@ POLICIES: tuple[OverflowPolicy, ...] = ("reject", "block", "drop_oldest", "sampl
 
 
 @frozen
-class DepthPlan:
+class BacklogLimitPlan:
     """The backlog limits of one topic. 0 means no limit."""
 
     topic: str
@@ -256,13 +256,13 @@ class DepthPlan:
         }
 
 
-def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
+def draw_topic_backlog_limit(rng: Random, topic: str) -> BacklogLimitPlan | None:
     """Generate a random backlog limit for a topic, in two runs out of five."""
     if rng.random() >= 0.4:
         return None
     overflow = rng.choice(POLICIES)
     by_bytes = rng.random() < 0.3
-    return DepthPlan(
+    return BacklogLimitPlan(
         topic,
         overflow,
         max_records=0 if by_bytes else rng.choice((10, 20)),
@@ -271,7 +271,7 @@ def draw_depth(rng: Random, topic: str) -> DepthPlan | None:
     )
 
 
-def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
+def draw_queue_backlog_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
     """Add a backlog limit to the settings of a work queue, in two runs out of five."""
     if rng.random() >= 0.4:
         return settings
@@ -284,7 +284,7 @@ def draw_group_limit(rng: Random, settings: QueueSettings) -> QueueSettings:
     )
 
 
-def describe_depth_violation(plan: DepthPlan, entries: Sequence[LogEntry]) -> str:
+def describe_depth_violation(plan: BacklogLimitPlan, entries: Sequence[LogEntry]) -> str:
     """Describe where a partition's log exceeded its backlog limit, or return an empty string if it never did.
 
     A leader uses the state that it had applied when it accepted a batch, and a seek or a redrive can lower a group's
@@ -307,11 +307,11 @@ def describe_depth_violation(plan: DepthPlan, entries: Sequence[LogEntry]) -> st
                 return f"entry {entry.index} raises the backlog to {records} records; the limit is {plan.max_records}"
             if plan.max_bytes and size > factor * plan.max_bytes:
                 return f"entry {entry.index} raises the backlog to {size} bytes; the limit is {plan.max_bytes}"
-        lows.append(max(machine.log_start_offset, _lowest(machine)))
+        lows.append(max(machine.log_start_offset, _lowest_unfinished_offset(machine)))
     return ""
 
 
-def _lowest(machine: PartitionMachine) -> int:
+def _lowest_unfinished_offset(machine: PartitionMachine) -> int:
     """Return the lowest unfinished offset of any work queue, ignoring dead letters, or 0 without queues."""
     groups = machine.queues.groups.values()
     return min(

@@ -22,14 +22,14 @@ from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.models.client_history import Partition
 from raftmq.testing.sim.pairs import tiering
 from raftmq.testing.sim.pairs.feature_catalog import TIERED, TRANSACTIONS
-from raftmq.testing.sim.pairs.feature_selection import PairPlan, draw_pairs
-from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, draw_group
+from raftmq.testing.sim.pairs.feature_selection import PairPlan, draw_pair_plan
+from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, draw_group_plan
 from raftmq.testing.sim.scenarios.retention_scenario import (
-    DepthPlan,
+    BacklogLimitPlan,
     RetentionPlan,
-    draw_depth,
-    draw_group_limit,
+    draw_queue_backlog_limit,
     draw_retention,
+    draw_topic_backlog_limit,
 )
 from raftmq.testing.sim.scenarios.transaction_scenario import TransactionPlan, draw_transactions
 from raftmq.testing.sim.workloads import queue_workload
@@ -38,7 +38,7 @@ from raftmq.testing.sim.workloads.queue_workload import LETTERS, QueuePlan, Work
 from raftmq.testing.sim.workloads.stub_clients import StubClientPlan
 from raftmq.testing.sim.workloads.workload import ProducerPlan
 from raftmq.testing.sim.world.network import NetworkConditions
-from raftmq.testing.sim.world.segment_mover import SegmentPlan, draw_segments
+from raftmq.testing.sim.world.segment_mover import SegmentPlan, draw_segment_plan
 
 KINDS = (
     "kill", "kill_many", "power", "power_many", "crash_loop", "pause", "pause_many", "isolate", "halves", "one_way",
@@ -86,7 +86,7 @@ MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance", "
 
 
 @frozen
-class Step:
+class ScheduledFault:
     """One scheduled fault: its start, kind and duration in microseconds, and three random numbers for its choices."""
 
     at: int
@@ -136,10 +136,10 @@ class Plan:
     """The speed of each node's clock, in thousandths of the normal speed."""
     reader_pause_ms: float = 0.0
     """The average time that consumers spend on a record."""
-    steps: list[Step] = field(default_factory=list)
+    steps: list[ScheduledFault] = field(default_factory=list)
     retention: RetentionPlan = field(default_factory=RetentionPlan)
     group: GroupPlan | None = None
-    depth: DepthPlan | None = None
+    depth: BacklogLimitPlan | None = None
     transactions: TransactionPlan | None = None
     compaction: CompactionPlan | None = None
     paged_from: int = PAGE_IDS
@@ -194,7 +194,7 @@ class Plan:
 def draw(seed: int) -> Plan:
     """Generate a simulation plan from a random seed. The same seed and code version always give the same plan."""
     if Random(f"progress {seed}").random() < PROGRESS_SHARE:
-        return draw_progress(seed)
+        return draw_link_cut_plan(seed)
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -231,43 +231,43 @@ def draw(seed: int) -> Plan:
     plan.producers = [_producer(rng, topics, election) for _ in range(rng.randint(1, 3 if is_long else 2))]
     plan.clock_rates = tuple(rng.randint(900, 1100) for _ in range(nodes)) if rng.random() < 0.5 else (1000,) * nodes
     plan.reader_pause_ms = rng.choice((0.0, 0.0, 5.0, 60.0))
-    plan.steps = _steps(rng, plan, (3, 8, 14, 20) if is_long else (2, 4, 7, 11))
+    plan.steps = _draw_faults(rng, plan, (3, 8, 14, 20) if is_long else (2, 4, 7, 11))
     if has_operators:
         plan.safety = max(plan.safety, 4_000_000 if is_long else 1_000_000)
-        plan.steps = _with_operators(operators, plan, (2, 5, 10) if is_long else (1, 2, 3), grows)
-    _add_senders(plan, election, 2 if is_long else 1)
+        plan.steps = _faults_with_admin_actions(operators, plan, (2, 5, 10) if is_long else (1, 2, 3), grows)
+    _add_id_and_exchange_senders(plan, election, 2 if is_long else 1)
     rng = Random(f"retention {seed}")  # a separate random stream
     plan.retention = draw_retention(rng, election)
-    if plan.retention.forgets:
-        plan.steps += _absences(rng, plan)
+    if plan.retention.removes_records:
+        plan.steps += _draw_long_node_outages(rng, plan)
     if nodes >= 3 and rng.random() < 0.07:
         _add_long_outage(rng, plan)
     _add_rare_faults(plan, election)
-    plan.segments = draw_segments(Random(f"segments {seed}"))
-    plan.group = draw_group(Random(f"group {seed}"), plan)
+    plan.segments = draw_segment_plan(Random(f"segments {seed}"))
+    plan.group = draw_group_plan(Random(f"group {seed}"), plan)
     rng = Random(f"queues {seed}")  # a separate random stream
     if rng.random() < queue_workload.SHARE and plan.group is None:
-        _work_on_queues(rng, plan)
+        _switch_to_queue_workers(rng, plan)
         _add_queue_features(Random(f"faces {seed}"), plan)
-        _limit_queues(seed, plan)
+        _add_queue_limits(seed, plan)
         _delay_workers(Random(f"idle {seed}"), plan)  # a separate random stream
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
-        _overload(Random(f"overloaded {seed}"), plan)
+        _make_overload_only_fault(Random(f"overloaded {seed}"), plan)
     elif not plan.queues and plan.group is None:
-        _add_transactions_and_keys(plan)
+        _add_transactions_and_compaction(plan)
     rng = Random(f"together {seed}")  # a separate random stream
     if plan.group is not None and rng.random() < SHARED:
-        _share_topic(rng, plan)
+        _add_workers_beside_group(rng, plan)
     plan.receive_streams = bool(plan.queues) and Random(f"receive streams {seed}").random() < RECEIVE_STREAMS_SHARE
-    _truncate_metadata(Random(f"metadata {seed}"), plan)
+    _add_metadata_truncation(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
     plan.paged_from = Random(f"paging {seed}").choice((1, 1, 5, PAGE_IDS))
     plan.relays = Random(f"relays {seed}").random() < RELAYS_SHARE
     return plan
 
 
-def draw_progress(seed: int) -> Plan:
+def draw_link_cut_plan(seed: int) -> Plan:
     """Generate a plan whose only faults are frozen link graphs.
 
     It has the default timeouts, because the keepalives of connections do not shrink with the election timeout. An
@@ -292,7 +292,7 @@ def draw_progress(seed: int) -> Plan:
     return plan
 
 
-def _truncate_metadata(rng: Random, plan: Plan) -> None:
+def _add_metadata_truncation(rng: Random, plan: Plan) -> None:
     """Configure most runs to truncate the metadata log every few entries, so that a node that was down needs a
     snapshot.
     """
@@ -300,7 +300,7 @@ def _truncate_metadata(rng: Random, plan: Plan) -> None:
     plan.metadata_held_bytes = rng.choice((0, 0, HELD_BYTES_MAX))
 
 
-def _add_senders(plan: Plan, election: int, most: int) -> None:
+def _add_id_and_exchange_senders(plan: Plan, election: int, most: int) -> None:
     """Add clients with message ids and exchange publishers, each from a separate random stream."""
     rng = Random(f"ids {plan.seed}")
     if rng.random() < 0.25:
@@ -310,7 +310,7 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
         plan.published = [_draw_stub_client(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
 
 
-def _add_transactions_and_keys(plan: Plan) -> None:
+def _add_transactions_and_compaction(plan: Plan) -> None:
     """Add the transaction and log compaction workloads to the plan if the seed selects them. If it selects neither, it
     may get the workload that combines features on one topic.
 
@@ -319,40 +319,45 @@ def _add_transactions_and_keys(plan: Plan) -> None:
     rng = Random(f"transactions {plan.seed}")
     plan.transactions = draw_transactions(rng, plan)
     if plan.transactions is not None:
-        plan.steps += _coordinator_faults(rng, plan)
+        plan.steps += _draw_coordinator_faults(rng, plan)
     plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
     if plan.transactions is None and plan.compaction is None:
         rng = Random(f"pairs {plan.seed}")
-        plan.pairs = draw_pairs(rng, plan)
+        plan.pairs = draw_pair_plan(rng, plan)
         if plan.pairs is not None and TRANSACTIONS in plan.pairs.features:
-            plan.steps += _coordinator_faults(rng, plan)
+            plan.steps += _draw_coordinator_faults(rng, plan)
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:
     """Add rare faults, each from a separate random stream so that the rest of the plan is unchanged."""
-    _lose_one_disk(Random(f"rot {plan.seed}"), plan, "rotten_log", (plan.safety, election * 1000))
-    _lose_one_disk(Random(f"old copy {plan.seed}"), plan, "old_copy", (plan.safety // 2, 2 * election * 1000))
+    _add_disk_loss_fault(Random(f"rot {plan.seed}"), plan, "rotten_log", (plan.safety, election * 1000))
+    _add_disk_loss_fault(Random(f"old copy {plan.seed}"), plan, "old_copy", (plan.safety // 2, 2 * election * 1000))
     rng = Random(f"rotten files {plan.seed}")
     if rng.random() < ROTTEN_FILES and all(step.kind != "wipe" for step in plan.steps):
         times = sorted(rng.randrange(plan.safety) for _ in range(rng.randint(3, 20)))
-        plan.steps += [Step(at, "rotten_files", 0, _picks(rng)) for at in times]
+        plan.steps += [ScheduledFault(at, "rotten_files", 0, _draw_fault_choices(rng)) for at in times]
     rng = Random(f"lost entries {plan.seed}")
     if rng.random() < LOST_ENTRIES:
         times = sorted(rng.randrange(plan.safety // 4, plan.safety) for _ in range(rng.randint(1, 6)))
-        plan.steps += [Step(at, "lost_entry", 100_000, _picks(rng)) for at in times]
+        plan.steps += [ScheduledFault(at, "lost_entry", 100_000, _draw_fault_choices(rng)) for at in times]
     rng = Random(f"read errors {plan.seed}")
     if rng.random() < READ_ERRORS:
         times = sorted(rng.randrange(plan.safety) for _ in range(rng.randint(1, 6)))
-        plan.steps += [Step(at, "read_errors", rng.randint(1, 10) * election * 1000, _picks(rng)) for at in times]
+        plan.steps += [
+            ScheduledFault(at, "read_errors", rng.randint(1, 10) * election * 1000, _draw_fault_choices(rng))
+            for at in times
+        ]
     rng = Random(f"starved {plan.seed}")
     if rng.random() < 0.1:
-        plan.steps.append(Step(rng.randrange(plan.safety // 2), "starved", plan.safety, _picks(rng)))
+        plan.steps.append(
+            ScheduledFault(rng.randrange(plan.safety // 2), "starved", plan.safety, _draw_fault_choices(rng))
+        )
 
 
-def _overload(rng: Random, plan: Plan) -> None:
+def _make_overload_only_fault(rng: Random, plan: Plan) -> None:
     """Make CPU overload the only fault, so that leaders can be expected to keep their leadership."""
     plan.min_in_sync, plan.safety = 0, 40 * plan.election_ms * 1000
-    plan.steps = [Step(plan.election_ms * 1000, "overloaded", plan.safety, _picks(rng))]
+    plan.steps = [ScheduledFault(plan.election_ms * 1000, "overloaded", plan.safety, _draw_fault_choices(rng))]
     plan.conditions = NetworkConditions(latency=plan.conditions.latency)
     slow = 10 * plan.election_ms
     plan.producers = [
@@ -361,16 +366,18 @@ def _overload(rng: Random, plan: Plan) -> None:
     ]
 
 
-def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
+def _add_disk_loss_fault(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
     """Add a fault of `kind` to some seeds that have at least three replicas and replace no disk.
 
     `latest` bounds its start and its duration.
     """
     if plan.replication_factor >= 3 and rng.random() < 0.07 and all(step.kind != "wipe" for step in plan.steps):
-        plan.steps.append(Step(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _picks(rng)))
+        plan.steps.append(
+            ScheduledFault(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _draw_fault_choices(rng))
+        )
 
 
-def _work_on_queues(rng: Random, plan: Plan) -> None:
+def _switch_to_queue_workers(rng: Random, plan: Plan) -> None:
     """Replace most of the plan's clients with queue workers, so that the run takes no longer than other runs."""
     plan.queues = queue_workload.draw_queues(rng, sorted(plan.topics), plan.election_ms)
     topic = plan.queues[0].topic
@@ -392,7 +399,7 @@ def _work_on_queues(rng: Random, plan: Plan) -> None:
         plan.retention = replace(plan.retention, size_bytes=0, age_ms=0, trim_ms=plan.election_ms // 5)
 
 
-def _share_topic(rng: Random, plan: Plan) -> None:
+def _add_workers_beside_group(rng: Random, plan: Plan) -> None:
     """Add queue workers alongside the consumer group, on a topic that deletes a record only once both have processed
     it.
     """
@@ -406,7 +413,7 @@ def _add_queue_features(rng: Random, plan: Plan) -> None:
     plan.queues = queue_workload.draw_optional_features(rng, plan.queues)
     if any(queue.settings.dead_letter_topic for queue in plan.queues):
         plan.topics[LETTERS] = rng.choice((1, 1, 2))
-    plan.depth = draw_depth(rng, plan.queues[0].topic)
+    plan.depth = draw_topic_backlog_limit(rng, plan.queues[0].topic)
     if plan.depth is not None:
         # A worker that publishes a result with every acknowledgement cannot free capacity in a full partition.
         plan.queues = [
@@ -417,18 +424,19 @@ def _add_queue_features(rng: Random, plan: Plan) -> None:
         plan.producers = [replace(producer, pause_ms=2 * producer.pause_ms) for producer in plan.producers]
 
 
-def _limit_queues(seed: int, plan: Plan) -> None:
+def _add_queue_limits(seed: int, plan: Plan) -> None:
     """Choose the work queues' backlog, expiry, lease and delay settings, each with a separate random generator."""
-    limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
+    limited = draw_queue_backlog_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
-    plan.queues = [queue_workload.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
+    plan.queues = [queue_workload.draw_limit_settings(losses, queue, plan.election_ms) for queue in plan.queues]
     leases = Random(f"leases {seed}")
-    plan.queues = [queue_workload.draw_leases(leases, queue) for queue in plan.queues]
+    plan.queues = [queue_workload.draw_lease_settings(leases, queue) for queue in plan.queues]
     timing = Random(f"timing {seed}")
     may_delay = plan.depth is None and not any(queue.settings.depth.holds_back for queue in plan.queues)
     plan.queues = [
-        queue_workload.draw_timing(timing, queue, plan.election_ms, may_delay=may_delay) for queue in plan.queues
+        queue_workload.draw_timing_settings(timing, queue, plan.election_ms, may_delay=may_delay)
+        for queue in plan.queues
     ]
 
 
@@ -454,44 +462,52 @@ def _add_long_outage(rng: Random, plan: Plan) -> None:
     )
     plan.producers = [replace(producer, pause_ms=20.0) for producer in plan.producers]
     plan.min_in_sync = 0
-    down = Step(
+    down = ScheduledFault(
         rng.randrange(election // 2),
         rng.choice(("isolate", "kill", "power")),
         int(rng.uniform(1.5, 2.5) * election),
-        _picks(rng),
+        _draw_fault_choices(rng),
     )
     back = down.at + down.length
     plan.safety = max(plan.safety, back + 2 * election + 1_000_000)
     orphaned = [
-        Step(back + part * 250_000, "orphaned_install", rng.randrange(election), _picks(rng)) for part in range(4)
+        ScheduledFault(back + part * 250_000, "orphaned_install", rng.randrange(election), _draw_fault_choices(rng))
+        for part in range(4)
     ]
     others = [step for step in plan.steps if step.at > back or step.kind in MEMBER_KINDS]
     plan.steps = [*others, down, *orphaned]
 
 
-def _picks(rng: Random) -> tuple[int, int, int]:
+def _draw_fault_choices(rng: Random) -> tuple[int, int, int]:
     return rng.randrange(1 << 16), rng.randrange(1 << 16), rng.randrange(1 << 16)
 
 
-def _absences(rng: Random, plan: Plan) -> list[Step]:
+def _draw_long_node_outages(rng: Random, plan: Plan) -> list[ScheduledFault]:
     """Generate faults that keep a node offline until the others may have deleted the log entries that it lacks."""
     return [
-        Step(
+        ScheduledFault(
             rng.randrange(plan.safety),
             rng.choice(("isolate", "kill", "power", "pause")),
             int(plan.election_ms * 1000 * rng.uniform(1, 4)),
-            _picks(rng),
+            _draw_fault_choices(rng),
         )
         for _ in range(rng.randint(0, 6))
     ]
 
 
-def _coordinator_faults(rng: Random, plan: Plan) -> list[Step]:
+def _draw_coordinator_faults(rng: Random, plan: Plan) -> list[ScheduledFault]:
     """Draw faults that fail a transaction coordinator right after a decision, or repeat its commits and aborts."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
-    steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
+    steps = [
+        ScheduledFault(rng.randrange(plan.safety), "orphaned_end", length, _draw_fault_choices(rng))
+        for length in lengths
+    ]
     if rng.random() < 0.7:
-        steps.append(Step(rng.randrange(plan.safety // 4), "late_ends", rng.choice((50_000, 200_000)), _picks(rng)))
+        steps.append(
+            ScheduledFault(
+                rng.randrange(plan.safety // 4), "late_ends", rng.choice((50_000, 200_000)), _draw_fault_choices(rng)
+            )
+        )
     return steps
 
 
@@ -534,7 +550,7 @@ def _draw_stub_client(rng: Random, topics: dict[str, int], election_ms: int) -> 
     )
 
 
-def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
+def _faults_with_admin_actions(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[ScheduledFault]:
     """Return the plan's fault schedule with administrative actions added, such as replica moves and new nodes.
 
     A Raft group tolerates at most one lost disk, so a schedule that may wipe a disk omits the lost-tail and corrupt-log
@@ -546,18 +562,21 @@ def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: boo
     too_much = ("lost_tail", "corrupt_log") if "wipe" in kinds else ()
     steps = [step for step in plan.steps if step.kind not in too_much]
     if grows:
-        steps.append(Step(rng.randrange(plan.safety // 2), "join", 0, _picks(rng)))
+        steps.append(ScheduledFault(rng.randrange(plan.safety // 2), "join", 0, _draw_fault_choices(rng)))
     for _ in range(rng.choice(counts)):
         length = int(plan.election_ms * 1000 * rng.uniform(0.1, 3.0))
-        picks = _picks(rng)
-        steps.append(Step(rng.randrange(plan.safety), rng.choice(kinds), length, picks))
+        picks = _draw_fault_choices(rng)
+        steps.append(ScheduledFault(rng.randrange(plan.safety), rng.choice(kinds), length, picks))
     for kind in ("balance", "resize"):
         rng = Random(f"{kind}s {plan.seed}")  # a separate stream leaves earlier draws unchanged
-        steps += [Step(rng.randrange(plan.safety), kind, 0, _picks(rng)) for _ in range(rng.choice((0, 1, 3)))]
+        steps += [
+            ScheduledFault(rng.randrange(plan.safety), kind, 0, _draw_fault_choices(rng))
+            for _ in range(rng.choice((0, 1, 3)))
+        ]
     return steps
 
 
-def _steps(rng: Random, plan: Plan, counts: tuple[int, ...]) -> list[Step]:
+def _draw_faults(rng: Random, plan: Plan, counts: tuple[int, ...]) -> list[ScheduledFault]:
     kinds = [kind for kind in KINDS if kind not in DRAWN_APART and rng.random() < rng.choice((0.1, 0.3, 0.6))]
     if not kinds:
         return []
@@ -565,6 +584,6 @@ def _steps(rng: Random, plan: Plan, counts: tuple[int, ...]) -> list[Step]:
     for _ in range(rng.choice(counts)):
         kind = rng.choice(kinds)
         length = int(plan.election_ms * 1000 * rng.choice((0.05, 0.5, 1.0, 1.5, 3.0)) * rng.uniform(0.5, 1.5))
-        picks = _picks(rng)
-        steps.append(Step(rng.randrange(plan.safety), kind, length, picks))
+        picks = _draw_fault_choices(rng)
+        steps.append(ScheduledFault(rng.randrange(plan.safety), kind, length, picks))
     return steps

@@ -28,7 +28,7 @@ BILLING = "billing"
 
 
 @frozen
-class UserLife:
+class ProducerLifetime:
     """The lifetime of one transactional process. Times are microseconds since the fault injection phase began."""
 
     id: str
@@ -69,7 +69,7 @@ class TransactionPlan:
     pause_ms: float
     timeout_ms: int
     """The timeout of one call."""
-    lives: tuple[UserLife, ...]
+    lives: tuple[ProducerLifetime, ...]
     is_primed: bool = True
     """Whether the internal topic exists when the faults begin."""
     lease_ms: int = 0
@@ -87,7 +87,7 @@ def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
     """
     if rng.random() >= SHARE:
         return None
-    _make_room(rng, plan)
+    _reduce_to_one_topic(rng, plan)
     election = plan.election_ms
     return TransactionPlan(
         coordinators=rng.choice((1, 1, 2)),
@@ -97,13 +97,13 @@ def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
         repeats=rng.choice((0.0, 0.1, 0.3)),
         pause_ms=rng.choice((1.0, 20.0)),
         timeout_ms=int(election * rng.choice((0.5, 1, 3))),
-        lives=draw_lives(rng, plan.safety),
+        lives=draw_producer_lifetimes(rng, plan.safety),
         is_primed=rng.random() < 0.8,
         lease_ms=rng.choice((0, 0, 0, 200, 1_000)),
     )
 
 
-def _make_room(rng: Random, plan: Plan) -> None:
+def _reduce_to_one_topic(rng: Random, plan: Plan) -> None:
     """Reduce the plan to one topic, which holds both transactional and other records."""
     partitions = rng.choice((2, 2, 3))
     plan.topics = {ORDERS: partitions}
@@ -112,7 +112,7 @@ def _make_room(rng: Random, plan: Plan) -> None:
     plan.named = []
     plan.published = []
     plan.churn = False
-    if plan.retention.forgets:
+    if plan.retention.removes_records:
         plan.retention = replace(plan.retention, size_bytes=max(500, plan.retention.size_bytes))
     else:
         plan.retention = RetentionPlan()
@@ -125,11 +125,11 @@ def _make_room(rng: Random, plan: Plan) -> None:
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]
 
 
-def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
+def draw_producer_lifetimes(rng: Random, safety: int) -> tuple[ProducerLifetime, ...]:
     """Generate successive process lifetimes for each transactional id. A process may start before the previous one
     ends.
     """
-    lives: list[UserLife] = []
+    lives: list[ProducerLifetime] = []
     for number in range(rng.choice((1, 2, 2))):
         at = rng.randrange(safety // 5)
         keeps_epoch = rng.random() < 0.4
@@ -137,6 +137,6 @@ def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
             length = rng.randrange(safety // 5, safety)
             nap = (at + rng.randrange(length), rng.randrange(safety // 10, safety)) if rng.random() < 0.3 else (0, 0)
             end = rng.choices(("leave", "kill", "stay"), weights=(2, 5, 2))[0]
-            lives.append(UserLife(f"id-{number}", at, length, end, nap, keeps_epoch, rng.random() < 0.3))
+            lives.append(ProducerLifetime(f"id-{number}", at, length, end, nap, keeps_epoch, rng.random() < 0.3))
             at += length + (rng.randrange(200_000) if rng.random() < 0.5 else -rng.randrange(length))
     return tuple(sorted(lives, key=lambda life: life.at))

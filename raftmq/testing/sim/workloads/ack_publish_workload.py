@@ -25,7 +25,7 @@ from raftmq.testing.history.history import Outcome, Queue, Settlement
 from raftmq.testing.sim.models.client_history import Answer, Partition, PublishedResults, Send, partition_name
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.workloads.workload import Task
+    from raftmq.testing.sim.workloads.workload import ClientTask
 
 RESULT = b"result "
 """The prefix of the value of every result."""
@@ -41,7 +41,7 @@ class ResultPlan:
     """The number of consecutive messages that share one deduplication key. 0 means that no keys are sent."""
 
 
-def draw_results(rng: Random) -> ResultPlan:
+def draw_result_plan(rng: Random) -> ResultPlan:
     """Choose at random how often a work queue's workers publish output records with their acknowledgements. Two queues
     in five do, and half of those do so every time."""
     return ResultPlan(rng.choice((0.0, 0.0, 0.0, 0.5, 1.0)), rng.choice((0, 0, 2)))
@@ -63,16 +63,16 @@ class _Attempt:
 class ResultPublisher:
     """Makes one worker's acknowledge-and-publish calls. ``now`` returns the global virtual time in microseconds."""
 
-    def __init__(self, task: Task, plan: ResultPlan, history: Queue, now: Callable[[], int]) -> None:
+    def __init__(self, task: ClientTask, plan: ResultPlan, history: Queue, now: Callable[[], int]) -> None:
         self._task = task
         self._plan = plan
         self._history = history
         self._now = now
-        self._number = 0
-        self._made: dict[bytes, _Attempt] = {}
+        self._sequence_number = 0
+        self._last_attempt_by_token: dict[bytes, _Attempt] = {}
         """The latest single-message attempt for each token."""
 
-    def wants(self, message: QueueMessage) -> bool:
+    def should_publish_result(self, message: QueueMessage) -> bool:
         """Decide at random whether to publish an output record when this message is acknowledged."""
         return not is_result(message.value) and self._task.rng.random() < self._plan.share
 
@@ -89,21 +89,21 @@ class ResultPublisher:
         Returns False if nothing happened and the message is still held. An earlier request for the message is retried,
         sometimes with different records.
         """
-        previous_attempt = self._made.get(message.token)
+        previous_attempt = self._last_attempt_by_token.get(message.token)
         attempt = (
             self._new_attempt(message)
             if previous_attempt is None or self._task.rng.random() < 0.3
             else previous_attempt
         )
-        done = await self._ask(worker, attempt)
+        done = await self._send_attempt(worker, attempt)
         if self._task.rng.random() < (0.02 if self._task.should_stop() else 0.35):
             self._task.oracle.counts["publications repeated"] += 1
             attempt = self._new_attempt(message) if self._task.rng.random() < 0.3 else attempt
-            return await self._ask(worker, attempt) or done
+            return await self._send_attempt(worker, attempt) or done
         return done
 
     def _new_attempt(self, message: QueueMessage) -> _Attempt:
-        made = self._made[message.token] = self._make([message])
+        made = self._last_attempt_by_token[message.token] = self._build_attempt([message])
         return made
 
     async def ack_several(self, worker: QueueWorker, messages: Sequence[QueueMessage]) -> bool:
@@ -113,25 +113,25 @@ class ResultPublisher:
         Returns False if nothing happened, in which case all messages but the first are certainly still held.
         """
         task = self._task
-        attempt = self._make(messages)
+        attempt = self._build_attempt(messages)
         task.oracle.counts["publications of several messages"] += 1
         if task.rng.random() < (0.05 if task.should_stop() else 0.5):
             task.oracle.counts["publications that overlap"] += 1
             both = [attempt, self._new_attempt(messages[0])]
             task.rng.shuffle(both)
-            await asyncio.gather(*(self._ask(worker, attempt) for attempt in both))
+            await asyncio.gather(*(self._send_attempt(worker, attempt) for attempt in both))
             return attempt.sends[0].answer is Answer.OK
-        return await self._ask(worker, attempt)
+        return await self._send_attempt(worker, attempt)
 
-    def _make(self, messages: Sequence[QueueMessage]) -> _Attempt:
+    def _build_attempt(self, messages: Sequence[QueueMessage]) -> _Attempt:
         task = self._task
         rng = self._task.rng
         partition = Partition(messages[0].topic, messages[0].partition)
         acks = rng.choice((Acks.ALL, Acks.ALL, Acks.QUORUM))
         values = []
         for _ in range(rng.choice((1, 1, 1, 2))):
-            self._number += 1
-            values.append(RESULT + f"{task.name}:{self._number}".encode())
+            self._sequence_number += 1
+            values.append(RESULT + f"{task.name}:{self._sequence_number}".encode())
         sends = [task.oracle.begin_send(value, partition, acks) for value in values]
         for send in sends:
             send.answer = Answer.UNKNOWN  # this stays the outcome if the worker dies
@@ -143,9 +143,9 @@ class ResultPublisher:
         records = [NewRecord(value, messages[0].key) for value in values]
         return _Attempt(messages, records, keys, acks, sends)
 
-    async def _ask(self, worker: QueueWorker, attempt: _Attempt) -> bool:
+    async def _send_attempt(self, worker: QueueWorker, attempt: _Attempt) -> bool:
         results = tuple([send.value for send in attempt.sends])
-        settlements = [settlement(message, "ack", self._now(), results) for message in attempt.messages]
+        settlements = [make_settlement(message, "ack", self._now(), results) for message in attempt.messages]
         self._history.settlements += settlements
         doubtful = attempt.in_doubt
         attempt.in_doubt = True
@@ -162,10 +162,10 @@ class ResultPublisher:
         if answer.receipt is None:
             return self._handle_duplicate(attempt, settlements, answer.already_processed)
         self._record_published(attempt, answer.receipt)
-        self._end(settlements, Outcome.OK)
+        self._record_settlement_outcome(settlements, Outcome.OK)
         return True
 
-    def _end(self, settlements: Sequence[Settlement], outcome: Outcome) -> None:
+    def _record_settlement_outcome(self, settlements: Sequence[Settlement], outcome: Outcome) -> None:
         for settlement in settlements:
             settlement.returned = self._now()
             settlement.outcome = outcome
@@ -193,7 +193,7 @@ class ResultPublisher:
             for send in attempt.sends:
                 if send.answer is not Answer.OK:
                     oracle.note_send_failed(send, error)
-        self._end(settlements, outcome_of(error))
+        self._record_settlement_outcome(settlements, outcome_of(error))
         return not surely_not
 
     def _handle_duplicate(
@@ -209,11 +209,13 @@ class ResultPublisher:
                 send.answer = Answer.FAILED
                 send.reason = "done before"
         for position, settlement in enumerate(settlements):
-            self._end([settlement], Outcome.OK if position in processed_positions else Outcome.FAIL)
+            self._record_settlement_outcome(
+                [settlement], Outcome.OK if position in processed_positions else Outcome.FAIL
+            )
         return len(processed_positions) == len(settlements)
 
 
-def settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
+def make_settlement(message: QueueMessage, kind: str, now: int, results: tuple[bytes, ...] = ()) -> Settlement:
     """Return the history entry for a worker's request to acknowledge, release, retry or dead-letter a message, or to
     extend its lease."""
     partition = Partition(message.topic, message.partition)

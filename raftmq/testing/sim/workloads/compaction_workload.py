@@ -18,7 +18,7 @@ from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.clients.producer import Abort
 from raftmq.testing.sim.models.client_history import KeyedRead, KeyedRecord
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2
 
@@ -76,9 +76,9 @@ class CompactionWorkload:
         self._cluster = cluster
         self._plan = plan
         self._oracle = cluster.checker.oracle
-        self._number = 0
+        self._record_count = 0
 
-    def prime(self, limit: int) -> None:
+    def create_topic(self, limit: int) -> None:
         """Create the topic, within `limit` microseconds."""
         process, client = self._cluster.client("k-setup")
         plan = self._cluster.plan
@@ -102,37 +102,37 @@ class CompactionWorkload:
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
-    async def write(self, task: Task) -> None:
+    async def write(self, task: ClientTask) -> None:
         """Write updates and tombstones to the compacted topic until the run is over."""
         while not task.should_stop():
             with suppress(RaftmqError):
-                await (self._transact(task) if self._plan.in_transactions else self._send(task))
-            await self._rest(task)
+                await (self._write_in_transaction(task) if self._plan.in_transactions else self._send(task))
+            await self._pause_randomly(task)
 
-    async def _send(self, task: Task) -> None:
+    async def _send(self, task: ClientTask) -> None:
         within_ms = 3 * self._cluster.plan.election_ms
         async with task.client.producer(PRICES, delivery_timeout_ms=within_ms, request_timeout_ms=within_ms) as sender:
             while not task.should_stop():
-                records = self._records(task.rng)
+                records = self._draw_records(task.rng)
                 receipts = await asyncio.gather(*[await sender.enqueue(value, key) for key, value in records])
                 self._record_acknowledged(records, [receipt.offset for receipt in receipts])
-                await self._rest(task)
+                await self._pause_randomly(task)
 
-    async def _transact(self, task: Task) -> None:
-        records = self._records(task.rng)
+    async def _write_in_transaction(self, task: ClientTask) -> None:
+        records = self._draw_records(task.rng)
         with suppress(Abort):
             async with task.client.transaction(PRICES, timeout_ms=3_000) as transaction:
                 receipts = await asyncio.gather(*[await transaction.send(PRICES, value, key) for key, value in records])
                 if task.rng.random() < 0.3:
-                    await self._rest(task)
+                    await self._pause_randomly(task)
                     raise Abort
             self._record_acknowledged(records, [receipt.offset for receipt in receipts])
 
-    def _records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
+    def _draw_records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
         records: list[tuple[bytes, bytes | None]] = []
         for _ in range(rng.randint(1, 4)):
-            self._number += 1
-            value = None if rng.random() < self._plan.deleted else b"%d" % self._number
+            self._record_count += 1
+            value = None if rng.random() < self._plan.deleted else b"%d" % self._record_count
             records.append((b"key %d" % rng.randrange(self._plan.keys), value))
         return records
 
@@ -143,12 +143,12 @@ class CompactionWorkload:
             if offset is not None:
                 self._oracle.keyed.append(KeyedRecord(offset, *record))
 
-    async def _rest(self, task: Task) -> None:
+    async def _pause_randomly(self, task: ClientTask) -> None:
         await task.rest(task.rng.expovariate(1.0) * self._plan.pause_ms / 1000)
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    async def read(self, task: Task) -> None:
+    async def read(self, task: ClientTask) -> None:
         """Scan the topic repeatedly, with small and large fetches that each go to a different node."""
         channels = self._cluster.channels()
         rng = task.rng
@@ -160,7 +160,7 @@ class CompactionWorkload:
             except RaftmqError as error:
                 if not error.retriable and not isinstance(error, (NotFound, DataLoss)):
                     raise
-            await self._rest(task)
+            await self._pause_randomly(task)
 
     async def _fetch(self, channel: SimChannel, at: int, max_bytes: int) -> broker_pb2.FetchResponse:
         request = broker_pb2.FetchRequest(

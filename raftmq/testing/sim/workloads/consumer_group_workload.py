@@ -28,11 +28,17 @@ from raftmq.errors import (
     UnknownGroup,
 )
 from raftmq.errors import Outcome as Applied
-from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit, use_member_ids
-from raftmq.testing.history.history import Commit, Group, OffsetSpan, Outcome, Ownership, Read
+from raftmq.testing.clients.group_member import (
+    OffsetCommit,
+    RecordedOffsetCalls,
+    set_member_id_factory,
+    simulate_process_pause,
+    try_commit,
+)
+from raftmq.testing.history.history import Commit, Group, OffsetSpan, Outcome, PartitionOwnership, Read
 from raftmq.testing.sim.models.client_history import Answer, Partition, partition_name
-from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, Life, rack_of
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, MemberLifetime, rack_of
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 from raftmq.v1 import groups_pb2
@@ -77,9 +83,9 @@ class GroupHistory:
         """Record that the coordinator assigned a partition to a member in `epoch`."""
         self.counts["partitions taken up"] += 1
         self.note(member, f"owns {partition_name(partition)} epoch {epoch}")
-        self.told.owned.append(Ownership(self.new_time(), member, epoch, partition_name(partition)))
+        self.told.owned.append(PartitionOwnership(self.new_time(), member, epoch, partition_name(partition)))
 
-    def note_returned(self, member: str, partition: Partition, offset: int) -> None:
+    def note_record_delivered(self, member: str, partition: Partition, offset: int) -> None:
         """Record that the consumer returned a record to the application."""
         is_timely = self.is_timely and member.rpartition(".")[0] not in self.rivals
         time = self.new_time()
@@ -127,7 +133,7 @@ class GroupHistory:
 RETRY_S = 0.2
 
 
-class _Calls(RecordedCalls):
+class _RecordedOffsetCalls(RecordedOffsetCalls):
     """Records every offset commit and offset fetch of one member."""
 
     def __init__(self, consumer: GroupConsumer, history: GroupHistory) -> None:
@@ -154,7 +160,7 @@ class _Calls(RecordedCalls):
         try:
             yield
         except RaftmqError as error:
-            self._record_commit_results(commits, _answer_of(error), error.reason)
+            self._record_commit_results(commits, _outcome_of_error(error), error.reason)
             raise
         except asyncio.CancelledError:
             self._record_commit_results(commits, Answer.UNKNOWN, "CANCELLED")
@@ -173,12 +179,12 @@ class _Calls(RecordedCalls):
             self._history.note_commit_result(commit, answer, reason)
 
 
-def _answer_of(error: RaftmqError) -> Answer:
+def _outcome_of_error(error: RaftmqError) -> Answer:
     return {Applied.NOT_APPLIED: Answer.FAILED, Applied.APPLIED: Answer.OK}.get(error.outcome, Answer.UNKNOWN)
 
 
 class Member:
-    def __init__(self, group: Memberships, life: Life, name: str) -> None:
+    def __init__(self, group: ConsumerGroupWorkload, life: MemberLifetime, name: str) -> None:
         self.life = life
         self.name = name
         self.consumer: GroupConsumer | None = None
@@ -188,35 +194,35 @@ class Member:
         self._history = group.history
         self.process, self._client = group.cluster.client(name)
         self._rng = Random(f"member {name} {group.cluster.plan.seed}")
-        self._ids = 0
+        self._member_id_count = 0
         self._oversleeps = life.oversleeps
-        self._is_working = False
-        self._assigned = asyncio.Event()
-        self._work: asyncio.Task[None] | None = None
-        self._reading: asyncio.Task[None] | None = None
+        self._is_processing = False
+        self._assigned_event = asyncio.Event()
+        self._lifetime_task: asyncio.Task[None] | None = None
+        self._read_task: asyncio.Task[None] | None = None
 
     @property
     def is_alive(self) -> bool:
-        return self.process.is_alive and self._work is not None and not self._work.done()
+        return self.process.is_alive and self._lifetime_task is not None and not self._lifetime_task.done()
 
     def start(self) -> None:
         self._history.note_member_started(self.name, self.life.instance)
-        self._work = self._group.cluster.spawn(self.process, self._run_lifetime())
+        self._lifetime_task = self._group.cluster.spawn(self.process, self._run_lifetime())
 
     def leave(self) -> None:
         """Finish the current record and leave the consumer group. Must be called on the member's event loop."""
         self.is_leaving = True
-        if self._reading is not None and not self._is_working:
-            self._reading.cancel()
+        if self._read_task is not None and not self._is_processing:
+            self._read_task.cancel()
 
     async def visit(self) -> None:
         await retry_until_done(self._client.__aenter__)
-        self.consumer = self._join()
+        self.consumer = self._create_consumer()
         async with self.consumer as consumer:
-            await self._assigned.wait()
+            await self._assigned_event.wait()
             await consumer.commit()
 
-    def _join(self) -> GroupConsumer:
+    def _create_consumer(self) -> GroupConsumer:
         plan = self._plan
         consumer = self._client.group_consumer(
             sorted(self._group.cluster.plan.topics),
@@ -236,8 +242,8 @@ class Member:
             on_lost=self._on_partitions_lost,
             rack=rack_of(self._group.cluster.plan, self.life.at),
         )
-        use_member_ids(consumer, self._new_id)
-        _Calls(consumer, self._history).install()
+        set_member_id_factory(consumer, self._new_id)
+        _RecordedOffsetCalls(consumer, self._history).install()
         return consumer
 
     def _on_partitions_assigned(self, partitions: Sequence[Position]) -> None:
@@ -246,14 +252,14 @@ class Member:
             self._history.note_assignment(
                 self.consumer.member_id, self.consumer._membership.epoch, Partition(topic, number)
             )
-        self._assigned.set()
+        self._assigned_event.set()
 
     def _on_partitions_lost(self, partitions: Sequence[Position]) -> None:
         self._history.counts["partitions lost"] += len(partitions)
 
     def _new_id(self) -> str:
-        self._ids += 1
-        return f"{self.name}.{self._ids}"
+        self._member_id_count += 1
+        return f"{self.name}.{self._member_id_count}"
 
     # -- life --------------------------------------------------------------------------------------------------------
 
@@ -265,10 +271,10 @@ class Member:
         """Stay in the consumer group until the member has to leave or is fenced."""
         await retry_until_done(self._client.__aenter__)
         while not self.is_leaving:
-            self.consumer = self._join()
+            self.consumer = self._create_consumer()
             try:
                 async with self.consumer as consumer:
-                    await self._stay(consumer)
+                    await self._run_read_task(consumer)
             except FencedMember:
                 self._history.counts["members fenced"] += 1
                 return
@@ -280,18 +286,18 @@ class Member:
             finally:
                 self.consumer = None
 
-    async def _stay(self, consumer: GroupConsumer) -> None:
+    async def _run_read_task(self, consumer: GroupConsumer) -> None:
         if self.is_leaving:
             return
-        self._is_working = False
-        self._reading = asyncio.create_task(self._read(consumer))
+        self._is_processing = False
+        self._read_task = asyncio.create_task(self._read(consumer))
         try:
-            await asyncio.wait([self._reading])
-            if not self._reading.cancelled():
-                self._reading.result()
+            await asyncio.wait([self._read_task])
+            if not self._read_task.cancelled():
+                self._read_task.result()
         finally:
-            self._reading.cancel()
-            self._reading = None
+            self._read_task.cancel()
+            self._read_task = None
 
     async def _read(self, consumer: GroupConsumer) -> None:
         if self.life.by_batches:
@@ -306,14 +312,14 @@ class Member:
                 return
 
     async def _process(self, consumer: GroupConsumer, records: Sequence[ConsumedRecord]) -> None:
-        self._is_working = True
+        self._is_processing = True
         history = self._history
         plan = self._plan
         rng = self._rng
         member = consumer.member_id
         key = Partition(records[0].topic, records[0].partition)
         for record in records:
-            history.note_returned(member, key, record.offset)
+            history.note_record_delivered(member, key, record.offset)
         if plan.process_ms:
             await asyncio.sleep(rng.expovariate(1.0) * plan.process_ms / 1000)
         for record in records:
@@ -322,13 +328,13 @@ class Member:
             length = self._oversleeps
             self._oversleeps = 0
             history.counts["members overslept"] += 1
-            await oversleep(consumer, lambda: asyncio.sleep(length / 1_000_000))
+            await simulate_process_pause(consumer, lambda: asyncio.sleep(length / 1_000_000))
         elif plan.commit == "manual" and (self._group.is_over or rng.random() < 0.5):
             await try_commit(consumer)
-        self._is_working = False
+        self._is_processing = False
 
 
-class Memberships:
+class ConsumerGroupWorkload:
     """All members of the consumer group in one simulation."""
 
     def __init__(self, cluster: SimCluster, plan: GroupPlan) -> None:
@@ -337,7 +343,12 @@ class Memberships:
         oracle = cluster.checker.oracle
         group_record = oracle.record.groups[plan.name] = Group(plan.name, at_most_once=plan.commit == "before")
         self.history = GroupHistory(
-            group_record, oracle.new_time, oracle.counts, cluster.note, self._begins_at_most, plan.is_timely
+            group_record,
+            oracle.next_unique_time,
+            oracle.counts,
+            cluster.trace_event,
+            self._max_start_offset,
+            plan.is_timely,
         )
         self.is_over = False
         """Whether the faults are over."""
@@ -345,9 +356,9 @@ class Memberships:
         self.members: list[Member] = []
         self._asked_to_leave: set[str] = set()
         """Members that were asked to leave. A paused member has not noticed yet."""
-        self._asking: tuple[Process, Task, asyncio.Task[None]] | None = None
+        self._offset_poller: tuple[Process, ClientTask, asyncio.Task[None]] | None = None
 
-    def _begins_at_most(self, partition: Partition) -> int:
+    def _max_start_offset(self, partition: Partition) -> int:
         """Return the highest offset at which the consumer group may start reading a partition.
 
         It is 0 unless queue groups have removed completed records, which they do without waiting for consumer groups
@@ -359,34 +370,34 @@ class Memberships:
 
     # -- the run -----------------------------------------------------------------------------------------------------
 
-    def prime(self, limit: int) -> None:
+    def warm_up_coordinator(self, limit: int) -> None:
         """If the scenario asks for it, join and leave the consumer group once, so that it has a coordinator before
         faults begin."""
         if not self.plan.is_primed:
             return
-        first = Member(self, Life(0, 0, "leave"), "g-first")
+        first = Member(self, MemberLifetime(0, 0, "leave"), "g-first")
         visited = self.cluster.spawn(first.process, first.visit())
         self.cluster.expect(limit, visited.done, "the first member of the consumer group did not finish")
 
     def start(self) -> None:
         for number, life in enumerate(self.plan.lives):
-            self.cluster.agenda.after(life.at, self._begin, life, f"g{number}")
+            self.cluster.agenda.after(life.at, self._start_member, life, f"g{number}")
         process, client = self.cluster.client("g-asks")
-        task = Task("g-asks", client, self.cluster.checker.oracle, Random(f"asks {self.cluster.plan.seed}"))
-        self._asking = process, task, self.cluster.spawn(process, self._ask(task))
+        task = ClientTask("g-asks", client, self.cluster.checker.oracle, Random(f"asks {self.cluster.plan.seed}"))
+        self._offset_poller = process, task, self.cluster.spawn(process, self._poll_committed_offsets(task))
 
-    def _begin(self, life: Life, name: str) -> None:
+    def _start_member(self, life: MemberLifetime, name: str) -> None:
         if self.is_over:
             return
         member = Member(self, life, name)
         self.members.append(member)
-        self.cluster.note("members", f"{name} begins")
+        self.cluster.trace_event("members", f"{name} begins")
         member.start()
         after = self.cluster.agenda.after
         if life.nap[1]:
             after(max(0, life.nap[0] - life.at), self._pause_member, member, life.nap[1])
         if life.end != "stay":
-            after(life.length, self._end, member)
+            after(life.length, self._stop_member, member)
 
     def _pause_member(self, member: Member, length: int) -> None:
         if not self.is_over and member.is_alive:
@@ -394,10 +405,10 @@ class Memberships:
             member.process.pause()
             self.cluster.agenda.after(length, member.process.resume)
 
-    def _end(self, member: Member) -> None:
+    def _stop_member(self, member: Member) -> None:
         if self.is_over or not member.is_alive:
             return
-        self.cluster.note("members", f"{member.name} {member.life.end}")
+        self.cluster.trace_event("members", f"{member.name} {member.life.end}")
         if member.life.end == "kill":
             self.history.counts["members killed"] += 1
             member.process.kill()
@@ -421,7 +432,7 @@ class Memberships:
             if member.is_alive and not member.is_leaving and member.name not in self._asked_to_leave
         ]
         if not any(not member.life.instance for member in staying):
-            last = Member(self, Life(0, 0, "stay"), "g-last")
+            last = Member(self, MemberLifetime(0, 0, "stay"), "g-last")
             self.members.append(last)
             last.start()
 
@@ -432,8 +443,8 @@ class Memberships:
         for member in self.members:
             if member.is_alive:
                 member.process.post(member.leave)
-        assert self._asking is not None, "it has begun"
-        process, task, asking = self._asking
+        assert self._offset_poller is not None, "it has begun"
+        process, task, asking = self._offset_poller
         process.post(task.end)
         self.cluster.expect(
             limit,
@@ -443,7 +454,7 @@ class Memberships:
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
-    async def _ask(self, task: Task) -> None:
+    async def _poll_committed_offsets(self, task: ClientTask) -> None:
         await retry_until_done(task.client.__aenter__)
         while not task.should_stop():
             await task.rest(task.rng.uniform(0.05, 0.4))

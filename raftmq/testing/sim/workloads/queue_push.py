@@ -69,7 +69,7 @@ class PushChannel(SimChannel):
     async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Make the call on a stream if it is a Receive call, or a settlement while a stream is open."""
         stream = next((stream for stream in self._streams.values() if stream.is_open), None)
-        with self._avoiding_failed_node():
+        with self._marking_node_on_failure():
             if method is rpc_methods.RECEIVE:
                 return await self._receive(request)
             if method in SETTLEMENTS and stream is not None:
@@ -106,29 +106,31 @@ class _Stream:
         self._send = send
         self._counts = counts
         self._loop = asyncio.get_running_loop()
-        self._handler = _Handler()
+        self._handler = _ServerStream()
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
-        self._credit: deque[float] = deque()
+        self._credit_grant_times: deque[float] = deque()
         """When each unspent message of credit was granted."""
-        self._pushed: asyncio.Queue[tuple[queue_pb2.ReceiveResponse, float] | RaftmqError] = asyncio.Queue()
+        self._pushed_responses: asyncio.Queue[tuple[queue_pb2.ReceiveResponse, float] | RaftmqError] = asyncio.Queue()
         """The unread responses, each with the earliest time at which its lease can have begun."""
-        self._results: dict[int, asyncio.Future[queue_pb2.VerdictResult]] = {}
+        self._pending_settlements: dict[int, asyncio.Future[queue_pb2.VerdictResult]] = {}
         self._correlation_ids = count(1)
         first = queue_pb2.WorkRequest(subscription=receive)
         first.subscription.ClearField("attempt_id")
         first.subscription.ClearField("acks")  # the client sends them again if the response does not confirm them
         self._write(first)
-        self._tasks = [self._loop.create_task(self._until_error(work)) for work in (self._write_next, self._read_next)]
+        self._tasks = [
+            self._loop.create_task(self._repeat_until_error(work)) for work in (self._write_next, self._read_next)
+        ]
 
     async def receive(self, messages: int, wait_s: float) -> queue_pb2.ReceiveResponse:
         """Top up the credit to `messages`, and return the next pushed response, or an empty one after `wait_s`."""
         began = self._loop.time()
-        if self._pushed.empty() and (missing := messages - len(self._credit)) > 0:
-            self._credit += [began] * missing
+        if self._pushed_responses.empty() and (missing := messages - len(self._credit_grant_times)) > 0:
+            self._credit_grant_times += [began] * missing
             self._write(queue_pb2.WorkRequest(credit=queue_pb2.WorkCredit(messages=missing)))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                pushed = await self._pushed.get()
+                pushed = await self._pushed_responses.get()
             if isinstance(pushed, RaftmqError):
                 raise pushed
             response, leased = pushed
@@ -139,13 +141,13 @@ class _Stream:
     async def settle(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
         """Send a settlement, and return its result as the response of the unary call."""
         number = next(self._correlation_ids)
-        waiting = self._results[number] = self._loop.create_future()
+        waiting = self._pending_settlements[number] = self._loop.create_future()
         self._write(queue_pb2.WorkRequest(correlation_id=number, **{SETTLEMENTS[method]: request}))
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 result = await waiting
         except TimeoutError:
-            self._end(grpc_status.decode("UNAVAILABLE", "the stream has stalled", ()))
+            self._reset_with_error(grpc_status.decode("UNAVAILABLE", "the stream has stalled", ()))
             raise grpc_status.decode("DEADLINE_EXCEEDED", "no answer", ()) from None
         if result.HasField("error"):
             raise grpc_status.from_message(result.error)
@@ -168,37 +170,41 @@ class _Stream:
     async def _read_next(self) -> None:
         response = queue_pb2.WorkResponse.FromString(await self._send(self._handler.read))
         if response.HasField("verdict"):
-            waiting = self._results.pop(response.verdict.correlation_id)
+            waiting = self._pending_settlements.pop(response.verdict.correlation_id)
             if not waiting.done():
                 waiting.set_result(response.verdict)
             return
         pushed = len(response.messages.messages)
-        assert 0 < pushed <= len(self._credit), f"{pushed} messages were pushed on a credit of {len(self._credit)}"
+        assert 0 < pushed <= len(self._credit_grant_times), (
+            f"{pushed} messages were pushed on a credit of {len(self._credit_grant_times)}"
+        )
         self._counts["push streams: messages"] += pushed
-        granted = max(self._credit.popleft() for _ in range(pushed))
-        self._pushed.put_nowait((response.messages, granted + response.messages.waited.ToMilliseconds() / 1000))
+        granted = max(self._credit_grant_times.popleft() for _ in range(pushed))
+        self._pushed_responses.put_nowait(
+            (response.messages, granted + response.messages.waited.ToMilliseconds() / 1000)
+        )
 
-    async def _until_error(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat_until_error(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
             while True:
                 await work()
         except RaftmqError as error:
-            self._end(error)
+            self._reset_with_error(error)
         except Exception as bug:  # noqa: BLE001  nobody awaits this task, so a callback fails the run
             self._loop.call_soon(_raise, bug)
 
-    def _end(self, error: RaftmqError) -> None:
+    def _reset_with_error(self, error: RaftmqError) -> None:
         """Reset the stream. Whatever the error, the settlements in flight may have been applied."""
         self.is_open = False
-        self._pushed.put_nowait(error)
-        for waiting in self._results.values():
+        self._pushed_responses.put_nowait(error)
+        for waiting in self._pending_settlements.values():
             if not waiting.done():
-                waiting.set_exception(_reset())
+                waiting.set_exception(_stream_reset_error())
         for task in self._tasks:
             task.cancel()
 
 
-class _Handler:
+class _ServerStream:
     """The node's end of a stream. It belongs to one process, so it does not survive a restart."""
 
     def __init__(self) -> None:
@@ -208,13 +214,13 @@ class _Handler:
 
     async def write(self, request: bytes, target: NodeProcess) -> bytes:
         """Pass on a request. An empty one closes the client's side."""
-        self._attach(target)
+        self._attach_to_process(target)
         self._requests.put_nowait(request)
         return b""
 
     async def read(self, target: NodeProcess) -> bytes:
         """Return the next response, or raise the error that ended the stream. Cancelling this resets the stream."""
-        self._attach(target)
+        self._attach_to_process(target)
         try:
             response = await self._responses.get()
         except asyncio.CancelledError:
@@ -224,11 +230,11 @@ class _Handler:
             raise response
         return response
 
-    def _attach(self, target: NodeProcess) -> None:
+    def _attach_to_process(self, target: NodeProcess) -> None:
         if self._process is None:
             self._process, self._task = target, target.loop.create_task(self._serve(target))
         if self._process is not target:
-            raise _reset()
+            raise _stream_reset_error()
 
     async def _serve(self, target: NodeProcess) -> None:
         async def requests() -> AsyncIterator[bytes]:
@@ -237,14 +243,14 @@ class _Handler:
 
         try:
             await target.serve_bidirectional_stream(rpc_methods.WORK.path, requests(), self._responses.put)
-            self._responses.put_nowait(_reset())
+            self._responses.put_nowait(_stream_reset_error())
         except RaftmqError as error:
             self._responses.put_nowait(error)
         except Exception as bug:  # noqa: BLE001  an unhandled error in a stream's handler fails the run
             target.loop.failures.append(bug)
 
 
-def _reset() -> RaftmqError:
+def _stream_reset_error() -> RaftmqError:
     return grpc_status.decode("UNAVAILABLE", "the stream was reset", ())
 
 

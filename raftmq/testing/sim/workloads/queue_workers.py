@@ -17,19 +17,19 @@ from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.sim.models.client_history import Answer
-from raftmq.testing.sim.models.queue_model import letters_in, replay_queue_outcomes, split_at_resets
+from raftmq.testing.sim.models.queue_model import collect_dead_letters, replay_queue_outcomes, split_at_resets
 from raftmq.testing.sim.scenarios.retention_scenario import FOREVER
 from raftmq.testing.sim.workloads import queue_workload
 from raftmq.testing.sim.workloads.queue_push import push_client
 from raftmq.testing.sim.workloads.queue_workload import LETTERS, QueuePlan, WorkerFault
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
+from raftmq.testing.sim.world.network import CutMode
 from raftmq.testing.sim.world.process import WALL_START_MS, Process
 
 if TYPE_CHECKING:
     import asyncio
 
-    from raftmq.testing.sim.invariants import Final
+    from raftmq.testing.sim.invariants import FinalState
     from raftmq.testing.sim.world.cluster import SimCluster
 
 
@@ -39,8 +39,8 @@ class QueueWorkers:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._plans = cluster.plan.queues
-        self._workers: list[tuple[Process, Task, QueuePlan, asyncio.Task[None]]] = []
-        self._hired = 0
+        self._workers: list[tuple[Process, ClientTask, QueuePlan, asyncio.Task[None]]] = []
+        self._started_worker_count = 0
         self._is_over = False
 
     # -- the safety phase --------------------------------------------------------------------------------------------
@@ -51,11 +51,11 @@ class QueueWorkers:
         plan = next((plan for plan in self._plans if plan.topic == topic), None)
         return {} if plan is None else queue_workload.random_message_options(plan, rng, wall_ms)
 
-    async def create(self, task: Task, topics: Awaitable[None]) -> None:
+    async def create(self, task: ClientTask, topics: Awaitable[None]) -> None:
         await topics
         await queue_workload.create(task, self._plans)
 
-    def start(self, client: Callable[[str, Callable[[Task], Awaitable[None]]], None]) -> None:
+    def start(self, client: Callable[[str, Callable[[ClientTask], Awaitable[None]]], None]) -> None:
         """Start the workers and schedule their faults. ``client`` is called to start each queue's simulated
         administrator.
         """
@@ -76,12 +76,12 @@ class QueueWorkers:
                     self._cluster.agenda.after(fault.at, self._inject_worker_fault, plan, fault)
 
     def _start_worker(self, plan: QueuePlan) -> None:
-        self._hired += 1
-        name = f"w{self._hired}.{plan.group}"
+        self._started_worker_count += 1
+        name = f"w{self._started_worker_count}.{plan.group}"
         process, client = self._cluster.client(name)
-        if self._cluster.plan.receive_streams and (self._cluster.plan.seed + self._hired) % 2:
+        if self._cluster.plan.receive_streams and (self._cluster.plan.seed + self._started_worker_count) % 2:
             client = push_client(self._cluster, process)
-        task = Task(name, client, self._cluster.checker.oracle, Random(f"work {name} {self._cluster.plan.seed}"))
+        task = ClientTask(name, client, self._cluster.checker.oracle, Random(f"work {name} {self._cluster.plan.seed}"))
         worker = queue_workload.Worker(task, plan, lambda: self._cluster.agenda.now)
 
         async def whole() -> None:
@@ -99,7 +99,7 @@ class QueueWorkers:
             return
         process = workers[fault.pick % len(workers)][0]
         length = fault.length
-        cluster.note("worker", f"{fault.kind} {process.name} for {length}")
+        cluster.trace_event("worker", f"{fault.kind} {process.name} for {length}")
         cluster.checker.states[f"workers: {fault.kind}"] += 1
         match fault.kind:
             case "kill":
@@ -111,9 +111,9 @@ class QueueWorkers:
                     cluster.agenda.after(length, self._resume_paused_worker, process, plan, cluster.agenda.now)
             case _:
                 network = cluster.network
-                how = (Cut.DROP, Cut.HOLD, Cut.REFUSE)[fault.pick % 3]
+                how = (CutMode.DROP, CutMode.HOLD, CutMode.REFUSE)[fault.pick % 3]
                 for node in cluster.nodes:
-                    if network.is_cut(process.number, node) is None:
+                    if network.find_cut(process.number, node) is None:
                         network.cut(process.number, node, how)
                         cluster.agenda.after(length, network.heal, process.number, node)
 
@@ -153,9 +153,9 @@ class QueueWorkers:
         """Describe the first queue partition that still has work to do, or return "" if only dead-lettered and
         scheduled messages are left."""
         for plan in self._plans:
-            image = self._image()
+            image = self._metadata_image()
             topic = image.topics[plan.topic]
-            number = self._ids()[plan.name]
+            number = self._queue_ids_by_name()[plan.name]
             for partition in topic.partitions:
                 where = f"queue {plan.name}, partition {partition.partition}"
                 led = self._leader_state(partition.group)
@@ -202,7 +202,7 @@ class QueueWorkers:
 
     # -- the settlement ----------------------------------------------------------------------------------------------
 
-    def complete(self, final: Final) -> None:
+    def add_final_states(self, final: FinalState) -> None:
         """Add the work queues' final states and histories to `final`, so that the invariants can check them."""
         if not self._plans:
             return
@@ -212,8 +212,10 @@ class QueueWorkers:
             step.kind in ("clock_rate", "clock_jump") for step in plan.steps
         )
         drops = plan.depth is not None and plan.depth.overflow == "drop_oldest"
-        forgets = plan.retention.forgets or drops
-        final.queues = replay_queue_outcomes(self._plans, checker.oracle.queues, final.logs, self._ids(), forgets)
+        forgets = plan.retention.removes_records or drops
+        final.queues = replay_queue_outcomes(
+            self._plans, checker.oracle.queues, final.logs, self._queue_ids_by_name(), forgets
+        )
         for outcome in final.queues:
             final.lives.queues.update(split_at_resets(outcome.history, outcome.groups))
         final.depth = plan.depth
@@ -227,14 +229,14 @@ class QueueWorkers:
         final.dropped = sum(sum(overflow.dropped.values()) for overflow in overflows)
         if drops:
             checker.states["records dropped for newer ones"] += final.dropped
-        final.forgets = plan.retention.forgets or any(plan.settings.retention != "log" for plan in self._plans)
+        final.forgets = plan.retention.removes_records or any(plan.settings.retention != "log" for plan in self._plans)
         for results in checker.oracle.results:
             if checker.oracle.sends[results.values[0]].answer is Answer.UNKNOWN:
                 counted = any(value == results.values[0] for _, value, _ in final.read[results.partition])
                 checker.states["publications in doubt that " + ("counted" if counted else "did not count")] += 1
         for partition, logs in final.logs.items():
             if partition.topic == LETTERS:
-                letters_in(logs[0], final.letters)
+                collect_dead_letters(logs[0], final.letters)
         again = sum(len(letters) - 1 for letters in final.letters.values())
         checker.states["dead letters of a message parked again"] += again
         truths = {name: truth for judged in final.queues for name, truth in judged.truths.items()}
@@ -244,8 +246,8 @@ class QueueWorkers:
                 checker.states["leases run out"] += group.state.counters[QueueCounter.LEASE_EXPIRED]
                 checker.states.update(group.holdings.counts)
 
-    def _ids(self) -> dict[str, QueueId]:
-        image = self._image()
+    def _queue_ids_by_name(self) -> dict[str, QueueId]:
+        image = self._metadata_image()
         names = {image.topics[topic].topic_id: topic for topic in self._cluster.plan.topics}
         return {
             f"{names[group.topic_id]}/{group.name}": QueueId(group.id)
@@ -253,7 +255,7 @@ class QueueWorkers:
             if group.topic_id in names
         }
 
-    def _image(self) -> MetadataImage:
+    def _metadata_image(self) -> MetadataImage:
         return self._cluster.node_cores[0].controller.image
 
     def _leader_state(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
@@ -271,7 +273,7 @@ def unfinished_offsets(group: QueueGroup, wall_ms: int) -> Sequence[int]:
     """
     due = group.records.due
     held_back = {at for at in group.delayed if not due[at] & 1 and due[at] >> 1 > wall_ms}
-    keys = {group.records.keys[at] for at in held_back} if group.is_ordered else set()
+    keys = {group.records.keys[at] for at in held_back} if group.is_key_ordered else set()
     return [
         at
         for at in group.open

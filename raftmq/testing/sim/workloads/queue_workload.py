@@ -30,11 +30,11 @@ from raftmq.testing.sim.models.client_history import Partition, partition_name
 from raftmq.testing.sim.workloads.ack_publish_workload import (
     ResultPlan,
     ResultPublisher,
-    draw_results,
+    draw_result_plan,
     is_result,
-    settlement,
+    make_settlement,
 )
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 
 SHARE = 0.22
 """The share of seeds with queue groups, among those without a consumer group."""
@@ -109,10 +109,13 @@ def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[Qu
     topic = rng.choice(topics)
     keys = rng.choice((0, 2, 6))
     special = rng.choice((0.0, 0.0, 0.3))
-    return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
+    return [
+        _draw_queue_plan(rng, topic, f"q{number}", election_ms, keys, special)
+        for number in range(rng.choice((1, 1, 2)))
+    ]
 
 
-def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, special: float) -> QueuePlan:
+def _draw_queue_plan(rng: Random, topic: str, group: str, election_ms: int, keys: int, special: float) -> QueuePlan:
     lease_ms = max(100, int(election_ms * rng.choice((0.1, 0.3, 0.6))))
     breaker = rng.random() < 0.15
     settings = QueueSettings(
@@ -151,7 +154,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
 
 def draw_optional_features(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
     """Choose optional queue features with a separate random number generator, so the rest of the plan is unchanged."""
-    plans = [replace(plan, results=draw_results(rng)) for plan in plans]
+    plans = [replace(plan, results=draw_result_plan(rng)) for plan in plans]
     if rng.random() < 0.35:
         # Redrive more often than in other runs, so that some messages are parked again.
         plans = [
@@ -161,7 +164,7 @@ def draw_optional_features(rng: Random, plans: Sequence[QueuePlan]) -> list[Queu
     return plans
 
 
-def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+def draw_limit_settings(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
     """With probability one half, add random settings to a work queue for expiry, overflow, delivery limits, priorities
     and a single active worker."""
     if rng.random() < 0.5:
@@ -183,7 +186,7 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
     return replace(plan, settings=settings, tending=(*plan.tending, "purge") if rng.random() < 0.3 else plan.tending)
 
 
-def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
+def draw_lease_settings(rng: Random, plan: QueuePlan) -> QueuePlan:
     """With probability one half, enable random lease features for a work queue: per-message leases, acknowledgements
     after the lease has expired, or leasing several messages with one key at once."""
     if rng.random() < 0.5:
@@ -200,7 +203,7 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
     )
 
 
-def draw_timing(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bool) -> QueuePlan:
+def draw_timing_settings(rng: Random, plan: QueuePlan, election_ms: int, *, may_delay: bool) -> QueuePlan:
     """With probability one half, add random settings to a work queue: a delivery delay, a backlog limit in bytes,
     early retries for messages with the same key, or dead-lettering on receive.
 
@@ -255,7 +258,7 @@ def random_message_options(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[s
     return dress
 
 
-async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
+async def create(task: ClientTask, plans: Sequence[QueuePlan]) -> None:
     """Create the work queues of the run, retrying until that succeeds."""
     for plan in plans:
 
@@ -280,7 +283,7 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
 class Worker(ErraticWorker):
     """One worker of a work queue. ``now`` returns the global virtual time in microseconds."""
 
-    def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
+    def __init__(self, task: ClientTask, plan: QueuePlan, now: Callable[[], int]) -> None:
         super().__init__(task.rng, plan.settings.lease_ms, TIMING)
         self._task = task
         self._plan = plan
@@ -289,7 +292,7 @@ class Worker(ErraticWorker):
         self._publisher = ResultPublisher(task, plan.results, self._history, now)
         self._worker: QueueWorker | None = None
         """The worker of the current session."""
-        self._own_left = OWN_AT_LAST if plan.own_leases else 0
+        self._final_lease_changes_left = OWN_AT_LAST if plan.own_leases else 0
 
     async def work(self) -> None:
         """Run consecutive sessions until cancelled. Once the run is over, the worker makes no more mistakes."""
@@ -304,14 +307,14 @@ class Worker(ErraticWorker):
                     unavailable_timeout_ms=plan.timeout_ms, key_run_max=plan.key_run_max,
                 ) as worker:  # fmt: skip
                     try:
-                        await self._session(worker, hands)
+                        await self._run_session(worker, hands)
                     finally:
                         task.oracle.left_at[name] = self._now()
             except RaftmqError as error:
                 task.oracle.counts[f"worker {error.reason}"] += 1
                 await asyncio.sleep(0.05)
 
-    async def _session(self, worker: QueueWorker, most: int) -> None:
+    async def _run_session(self, worker: QueueWorker, most: int) -> None:
         self._worker = worker
         works = (
             [worker.run(self._handle_message, concurrency=most)]
@@ -339,49 +342,49 @@ class Worker(ErraticWorker):
         ``run`` sends the acknowledgement and does not report whether it succeeded.
         """
         if await self._process_message(message):
-            self._history.settlements.append(settlement(message, "ack", self._now()))
+            self._history.settlements.append(make_settlement(message, "ack", self._now()))
             self._task.oracle.counts["messages left to run to acknowledge"] += 1
         else:
             message.settled()
 
     async def _process_message(self, message: QueueMessage) -> bool:
         """Process a message. Returns True if it is finished and ``QueueWorker.run`` should acknowledge it."""
-        self._note(message)
+        self._record_delivery(message)
         try:
             if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
-                await self._work()
+                await self._simulate_processing_time()
                 return True
-            await self._handle(message)
+            await self._act_on_message(message)
         except asyncio.CancelledError:
             # The worker releases the message without counting a failure, unless its lease expires first.
-            self._history.settlements.append(settlement(message, "release", self._now()))
+            self._history.settlements.append(make_settlement(message, "release", self._now()))
             raise
         return False
 
-    async def _work(self) -> None:
+    async def _simulate_processing_time(self) -> None:
         if not self._task.should_stop():
             await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
 
-    async def _handle(self, message: QueueMessage) -> None:
-        if self._task.should_stop() and self._own_left:
-            self._own_left -= 1
-            await self._decide(message, (("longer", 1), ("shorter", 3)))
-        elif self._task.should_stop() and self._publisher.wants(message):
-            await self._acknowledge_together(message, TOGETHER_AT_LAST)
+    async def _act_on_message(self, message: QueueMessage) -> None:
+        if self._task.should_stop() and self._final_lease_changes_left:
+            self._final_lease_changes_left -= 1
+            await self._perform_random_action(message, (("longer", 1), ("shorter", 3)))
+        elif self._task.should_stop() and self._publisher.should_publish_result(message):
+            await self._ack_and_publish_batch(message, TOGETHER_AT_LAST)
         elif self._task.should_stop():
             await self.settle(message, "ack")
         else:
-            await self._work()
-            await self._decide(message, OWN_LEASE_ACTIONS if self._plan.own_leases else ACTIONS)
+            await self._simulate_processing_time()
+            await self._perform_random_action(message, OWN_LEASE_ACTIONS if self._plan.own_leases else ACTIONS)
 
-    async def _decide(self, message: QueueMessage, weights: Sequence[tuple[Action, int]]) -> None:
+    async def _perform_random_action(self, message: QueueMessage, weights: Sequence[tuple[Action, int]]) -> None:
         action = self.choose(weights)
-        if action == "ack" and self._rng.random() < 0.4 and self._publisher.wants(message):
-            await self._acknowledge_together(message, self._rng.choice((2, 2, 4)))
+        if action == "ack" and self._rng.random() < 0.4 and self._publisher.should_publish_result(message):
+            await self._ack_and_publish_batch(message, self._rng.choice((2, 2, 4)))
         else:
-            await self.act(message, action)
+            await self.perform_action(message, action)
 
-    async def _acknowledge_together(self, message: QueueMessage, most: int) -> None:
+    async def _ack_and_publish_batch(self, message: QueueMessage, most: int) -> None:
         """Receive more messages, up to `most` in total, and acknowledge them and publish their output in one atomic
         call.
 
@@ -394,7 +397,7 @@ class Worker(ErraticWorker):
             other = await self._worker.get(1)
             if other is None:
                 break
-            self._note(other)
+            self._record_delivery(other)
             fits = other.partition == message.partition and not is_result(other.value)
             (together if fits else apart).append(other)
         if len(together) == 1:
@@ -404,7 +407,7 @@ class Worker(ErraticWorker):
         if together and not await self._publisher.ack_several(self._worker, together):
             await asyncio.gather(*(self.settle(message, "release") for message in together))
 
-    def _note(self, message: QueueMessage) -> None:
+    def _record_delivery(self, message: QueueMessage) -> None:
         partition = Partition(message.topic, message.partition)
         record = ConsumedRecord(
             *partition, message.offset, message.key, message.value, (), None, message.append_time_ms, 0
@@ -424,12 +427,12 @@ class Worker(ErraticWorker):
         await asyncio.sleep(seconds)
 
     async def settle(self, message: QueueMessage, kind: Kind, alone_ms: int | None = None) -> None:
-        if kind == "ack" and self._publisher.wants(message):
+        if kind == "ack" and self._publisher.should_publish_result(message):
             assert self._worker is not None
             if await self._publisher.ack_one(self._worker, message):
                 return
             kind = "release"
-        recorded = settlement(message, kind, self._now())
+        recorded = make_settlement(message, kind, self._now())
         recorded.alone_us = None if alone_ms is None else 1000 * alone_ms
         self._history.settlements.append(recorded)
         counts = self._task.oracle.counts
@@ -438,7 +441,7 @@ class Worker(ErraticWorker):
             key = self._publisher.key(message) or b"%d" % message.offset
             key = key if self._rng.random() < 0.2 else b""
         try:
-            recorded.at_end = await self._call(message, kind, alone_ms, key)
+            recorded.at_end = await self._send_settlement(message, kind, alone_ms, key)
         except RaftmqError as error:
             recorded.outcome = outcome_of(error)
             counts[f"settlement {error.reason}" + ("" if recorded.outcome is Outcome.FAIL else " or not")] += 1
@@ -450,7 +453,7 @@ class Worker(ErraticWorker):
         recorded.returned = self._now()
 
 
-async def run_admin_actions(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
+async def run_admin_actions(task: ClientTask, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
     """Run administrative actions, such as pause, seek or redrive, on a work queue at random times, and resume it at
     the end."""
     counts = task.oracle.counts
@@ -464,19 +467,19 @@ async def run_admin_actions(task: Task, plan: QueuePlan, partitions: int, pause_
         except RaftmqError as error:
             counts[f"queue {kind} {error.reason}"] += 1
     if "pause" in plan.tending:
-        await _pause(task, plan, paused=False)
+        await _set_queue_paused(task, plan, paused=False)
 
 
-async def _run_admin_action(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
+async def _run_admin_action(task: ClientTask, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
     queues = task.client.queues
     rng = task.rng
     match kind:
         case "redrive":
             await queues.redrive(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
         case "pause":
-            await _pause(task, plan, paused=True)
+            await _set_queue_paused(task, plan, paused=True)
             await task.rest(rng.uniform(0.1, 0.4) * pause_ms / 1000)
-            await _pause(task, plan, paused=False)
+            await _set_queue_paused(task, plan, paused=False)
         case "seek":
             position: Any = rng.choice(("earliest", "latest", rng.randrange(20)))
             await queues.seek(plan.topic, plan.group, position, timeout_ms=TIMEOUT_MS)
@@ -498,7 +501,7 @@ async def _run_admin_action(task: Task, plan: QueuePlan, kind: str, partitions: 
             await queues.peek(plan.topic, plan.group, rng.randrange(partitions), timeout_ms=TIMEOUT_MS)
 
 
-async def _pause(task: Task, plan: QueuePlan, *, paused: bool) -> None:
+async def _set_queue_paused(task: ClientTask, plan: QueuePlan, *, paused: bool) -> None:
     """Pause or resume the queue, with retries. The request is idempotent."""
     while True:
         try:

@@ -11,7 +11,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, decode_records
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, RaftmqError
 from raftmq.testing.sim.models.client_history import Partition
-from raftmq.testing.sim.workloads.workload import Task
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2
 
@@ -36,7 +36,7 @@ WAYS = tuple(
 )
 
 
-class FoundRecord(NamedTuple):
+class FetchedRecord(NamedTuple):
     offset: int
     value: bytes
     epoch: int
@@ -44,7 +44,7 @@ class FoundRecord(NamedTuple):
 
 
 class Answer(NamedTuple):
-    records: list[FoundRecord]
+    records: list[FetchedRecord]
     next_offset: int
     is_end: bool
     """Whether the fetch reached the last stable offset."""
@@ -67,7 +67,7 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
     request.max_wait.FromMilliseconds(wait_ms)
     answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=2_000 + wait_ms)
     if way.plain:
-        records = [FoundRecord(stored.offset, stored.record.value, 0) for stored in answer.records]
+        records = [FetchedRecord(stored.offset, stored.record.value, 0) for stored in answer.records]
     else:
         records = [record for record in _committed_records(answer) if record.offset >= offset]
     assert all(offset <= record.offset < answer.next_offset for record in records), f"{partition} at {offset}: {answer}"
@@ -80,7 +80,7 @@ async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Rea
     )
 
 
-def _committed_records(answer: Any) -> Iterator[FoundRecord]:
+def _committed_records(answer: Any) -> Iterator[FetchedRecord]:
     """Yield the committed records as Kafka clients do: an aborted transaction spans from its first offset to its
     producer's next marker.
     """
@@ -95,10 +95,12 @@ def _committed_records(answer: Any) -> Iterator[FoundRecord]:
                 aborted.discard(header.producer_id)
         elif not (header.flags & FLAG_TRANSACTIONAL and header.producer_id in aborted):
             for offset, record in enumerate(decode_records(header, batch.records), batch.base_offset):
-                yield FoundRecord(offset, record.value, batch.leader_epoch)
+                yield FetchedRecord(offset, record.value, batch.leader_epoch)
 
 
-async def read_continuously(task: Task, channels: Sequence[SimChannel], partition: Partition, pause_ms: float) -> None:
+async def read_continuously(
+    task: ClientTask, channels: Sequence[SimChannel], partition: Partition, pause_ms: float
+) -> None:
     """Read from the start until the run is over, changing the node and the mode with each fetch."""
     rng = task.rng
     at = 0
@@ -109,7 +111,7 @@ async def read_continuously(task: Task, channels: Sequence[SimChannel], partitio
         try:
             answer = await fetch(channel, partition, at, way, rng.choice((0, 50, 500)))
         except OffsetOutOfRange as error:
-            at = expected = task.oracle.out_of_range(partition, at, error)
+            at = expected = task.oracle.note_out_of_range(partition, at, error)
             continue
         except RaftmqError as error:
             task.oracle.counts[f"committed reading {error.reason}"] += 1
@@ -126,10 +128,10 @@ async def read_continuously(task: Task, channels: Sequence[SimChannel], partitio
         await task.rest(rng.expovariate(1.0) * pause_ms / 1000)
 
 
-async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[FoundRecord]:
+async def read_whole_partition(channel: SimChannel, partition: Partition, way: ReadMode) -> list[FetchedRecord]:
     """Read a whole partition that has no open transaction. Raises RaftmqError if a fetch fails."""
     at = 0
-    records = list[FoundRecord]()
+    records = list[FetchedRecord]()
     while True:
         try:
             answer = await fetch(channel, partition, at, way)

@@ -18,7 +18,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
 from raftmq.testing.sim.models.client_history import Answer, Partition, Send
-from raftmq.testing.sim.workloads.workload import Task, retry_until_done
+from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -34,27 +34,27 @@ class StubClientPlan:
     timeout_ms: int
 
 
-async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+async def call_random_nodes(task: ClientTask, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
     """Call random nodes until the run is over: one loop sends records, and another reads end offsets and records."""
-    client = _ThinClient(task, plan)
+    client = _StubClient(task, plan)
     await asyncio.gather(
         _call_repeatedly(task, plan, channels, (client.send,)),
         _call_repeatedly(task, plan, channels, (client.ask, client.ask, client.fetch)),
     )
 
 
-async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+async def send_with_message_ids(task: ClientTask, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
     """Send records one at a time with a message id, retrying each until it is acknowledged and sometimes after that."""
     number = 0
     while not task.should_stop():
         number += 1
         partition = Partition(plan.topic, task.rng.randrange(plan.partitions))
-        await _send_under_id(task, plan, channels, partition, f"{task.name}:{number}")
+        await _send_with_message_id(task, plan, channels, partition, f"{task.name}:{number}")
         await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
 
 
-async def _send_under_id(
-    task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], partition: Partition, message_id: str
+async def _send_with_message_id(
+    task: ClientTask, plan: StubClientPlan, channels: Sequence[SimChannel], partition: Partition, message_id: str
 ) -> None:
     send = task.oracle.begin_send(message_id.encode(), partition, plan.acks)
     request = broker_pb2.ProduceRequest(
@@ -88,7 +88,7 @@ async def _send_under_id(
         task.oracle.note_send_failed(send, worst)
 
 
-async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+async def send_with_record_ids(task: ClientTask, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
     """Test deduplication by record id: two concurrent loops send Produce requests for one partition to random nodes.
 
     Every record in a request has an id. A request mixes new records with retries of unacknowledged ones, in random
@@ -96,22 +96,22 @@ async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Seque
     different value that must never be stored. The history checks then detect a record that is stored twice, and a
     stored record that was not the first with its id.
     """
-    sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
+    sender = _RecordIdSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
     await asyncio.gather(sender.run(channels), sender.run(channels))
     for send, error in sender.open.values():
         if error is not None:
             task.oracle.note_send_failed(send, error)
 
 
-class _NamedSender:
-    def __init__(self, task: Task, plan: StubClientPlan, partition: Partition) -> None:
+class _RecordIdSender:
+    def __init__(self, task: ClientTask, plan: StubClientPlan, partition: Partition) -> None:
         self.open: dict[bytes, tuple[Send, RaftmqError | None]] = {}
         """The unacknowledged records, each with its most informative error. Their value is also their id."""
         self._task = task
         self._plan = plan
         self._partition = partition
         self._numbers = count(1)
-        self._done: list[Send] = []
+        self._completed_sends: list[Send] = []
 
     async def run(self, channels: Sequence[SimChannel]) -> None:
         task = self._task
@@ -123,13 +123,13 @@ class _NamedSender:
                 send = task.oracle.begin_send(value, self._partition, self._plan.acks)
                 self.open[send.value] = send, None
                 chosen += [send] * rng.choice((1, 1, 2))
-            chosen += rng.sample(self._done, min(len(self._done), rng.randint(0, 2)))
+            chosen += rng.sample(self._completed_sends, min(len(self._completed_sends), rng.randint(0, 2)))
             rng.shuffle(chosen)
             if chosen:
-                await self._call(rng.choice(channels), chosen)
+                await self._produce_records(rng.choice(channels), chosen)
             await task.rest(rng.expovariate(1.0) * 2 * self._plan.pause_ms / 1000)
 
-    async def _call(self, channel: SimChannel, sends: Sequence[Send]) -> None:
+    async def _produce_records(self, channel: SimChannel, sends: Sequence[Send]) -> None:
         request = broker_pb2.ProduceRequest(
             topic=self._partition.topic, partition=self._partition.number, acks=self._plan.acks.value
         )
@@ -154,20 +154,20 @@ class _NamedSender:
                     f"{send} was acknowledged again at a different offset, {place.offset}"
                 )
             elif place.duplicate and len(sends) > 1:
-                await self._call(channel, [send])  # only this call reveals the original's log entry
+                await self._produce_records(channel, [send])  # only this call reveals the original's log entry
             else:
                 self._task.oracle.note_send_succeeded(
                     send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0)
                 )
                 del self.open[send.value]
-                self._done.append(send)
+                self._completed_sends.append(send)
 
 
 _Work = Callable[[SimChannel, Partition], Awaitable[None]]
 
 
 async def _call_repeatedly(
-    task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], works: Sequence[_Work]
+    task: ClientTask, plan: StubClientPlan, channels: Sequence[SimChannel], works: Sequence[_Work]
 ) -> None:
     while not task.should_stop():
         channel = task.rng.choice(channels)
@@ -183,13 +183,13 @@ async def _call_repeatedly(
         await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
 
 
-class _ThinClient:
-    def __init__(self, task: Task, plan: StubClientPlan) -> None:
+class _StubClient:
+    def __init__(self, task: ClientTask, plan: StubClientPlan) -> None:
         self._task = task
         self._oracle = task.oracle
         self._plan = plan
-        self._number = 0
-        self._entry: tuple[Partition, int, int] | None = None
+        self._send_count = 0
+        self._last_record_entry: tuple[Partition, int, int] | None = None
         """The log entry of the last record."""
 
     async def send(self, channel: SimChannel, partition: Partition) -> None:
@@ -203,8 +203,8 @@ class _ThinClient:
                 raise error
 
     async def _send_one(self, channel: SimChannel, partition: Partition) -> None:
-        self._number += 1
-        send = self._oracle.begin_send(f"{self._task.name}:{self._number}".encode(), partition, self._plan.acks)
+        self._send_count += 1
+        send = self._oracle.begin_send(f"{self._task.name}:{self._send_count}".encode(), partition, self._plan.acks)
         request = broker_pb2.ProduceRequest(
             topic=partition.topic,
             partition=partition.number,
@@ -221,15 +221,15 @@ class _ThinClient:
                 send, RecordReceipt(protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1), 0)
             )
             entry = (partition, answer.receipt.leader_epoch, answer.receipt.log_index)
-            self._oracle.counts["entries shared by requests"] += entry == self._entry
-            self._entry = entry
+            self._oracle.counts["entries shared by requests"] += entry == self._last_record_entry
+            self._last_record_entry = entry
 
     async def ask(self, channel: SimChannel, partition: Partition) -> None:
         """Request the end offset of the partition. The read is linearizable on any node."""
         since = self._oracle.begin_offsets_request()
         request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
         answer = await channel.call(rpc_methods.LIST_OFFSETS, request, timeout_ms=self._plan.timeout_ms)
-        self._oracle.note_bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
+        self._oracle.note_offset_bounds(since, partition.topic, [protobuf_conversion.offsets(answer.partitions[0])])
 
     async def fetch(self, channel: SimChannel, partition: Partition) -> None:
         """Fetch from one of the last 20 acknowledged offsets, or from the end.
@@ -253,13 +253,13 @@ class _ThinClient:
             answer = await channel.call(rpc_methods.FETCH, request, timeout_ms=self._plan.timeout_ms)
         except OffsetOutOfRange as error:
             if int(error.metadata["log_start_offset"]) > offset:
-                self._oracle.out_of_range(partition, offset, error)
+                self._oracle.note_out_of_range(partition, offset, error)
                 return
             raise AssertionError(
                 f"{partition}: cannot read offset {offset}, although records below {end} were acknowledged: {error}"
             ) from error
         bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
-        self._oracle.note_bounds(since, partition.topic, [bounds], least)
+        self._oracle.note_offset_bounds(since, partition.topic, [bounds], least)
         for stored in answer.batches:
             for position, record in enumerate(decode_records(stored.header, stored.records)):
                 at = stored.base_offset + position
@@ -277,20 +277,20 @@ NOISE = ("noise-0", "noise-1", "noise-2")
 NOISE_KEY = "noise"
 
 
-async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -> None:
+async def publish(task: ClientTask, plan: StubClientPlan, topics: Mapping[str, int]) -> None:
     """Set up the exchanges and bindings, then publish records one at a time, retrying each until it is acknowledged."""
-    await _bind(task, sorted(topics))
+    await _declare_exchanges_and_bindings(task, sorted(topics))
     number = 0
     while not task.should_stop():
         number += 1
         message_id = f"{task.name}:{number}"
         topic = task.rng.choice(sorted(topics))
         partition = Partition(topic, partition_for_key(message_id.encode(), topics[topic]))
-        await _send(task, plan, partition, message_id)
+        await _publish_until_acknowledged(task, plan, partition, message_id)
         await asyncio.sleep(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
 
 
-async def _bind(task: Task, topics: Sequence[str]) -> None:
+async def _declare_exchanges_and_bindings(task: ClientTask, topics: Sequence[str]) -> None:
     """Declare the exchanges and bindings, with retries. Both operations are idempotent."""
     exchanges = task.client.exchanges
 
@@ -304,7 +304,9 @@ async def _bind(task: Task, topics: Sequence[str]) -> None:
     await retry_until_done(attempt)
 
 
-async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_id: str) -> None:
+async def _publish_until_acknowledged(
+    task: ClientTask, plan: StubClientPlan, partition: Partition, message_id: str
+) -> None:
     send = task.oracle.begin_send(message_id.encode(), partition, plan.acks)
     worst: RaftmqError | None = None
     while send.answer is not Answer.OK:
@@ -335,7 +337,7 @@ async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_
         task.oracle.note_send_succeeded(send, RecordReceipt(receipt, 0))
 
 
-async def churn_bindings(task: Task, topics: Sequence[str], pause_ms: float) -> None:
+async def churn_bindings(task: ClientTask, topics: Sequence[str], pause_ms: float) -> None:
     """Keep declaring, binding, unbinding and deleting exchanges that no record is routed to, as background noise."""
     exchanges = task.client.exchanges
     rng = task.rng

@@ -30,9 +30,9 @@ from raftmq.errors import (
     UnknownTransaction,
     with_outcome,
 )
-from raftmq.testing.sim.models.client_history import Partition, Unit
-from raftmq.testing.sim.models.transaction_history import Claim
-from raftmq.testing.sim.scenarios.transaction_scenario import ORDERS, TransactionPlan, UserLife
+from raftmq.testing.sim.models.client_history import ClientTransaction, Partition
+from raftmq.testing.sim.models.transaction_history import TakeoverAttempt
+from raftmq.testing.sim.scenarios.transaction_scenario import ORDERS, ProducerLifetime, TransactionPlan
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 
@@ -51,11 +51,11 @@ class CallTimedOut(Exception):
 class User:
     """One process that writes under a transactional id."""
 
-    def __init__(self, run: TransactionWorkload, life: UserLife, name: str) -> None:
+    def __init__(self, run: TransactionWorkload, life: ProducerLifetime, name: str) -> None:
         self.life = life
         self.name = name
         self.is_leaving = False
-        self._run = run
+        self._workload = run
         self._plan: TransactionPlan = run.plan
         self._cluster: SimCluster = run.cluster
         self._history = run.history
@@ -63,27 +63,27 @@ class User:
         self._channels = [SimChannel(run.cluster.network, self.process, NodeId(node)) for node in run.cluster.nodes]
         self._rng = Random(f"user {name} {run.cluster.plan.seed}")
         self._partitions = run.cluster.plan.topics[ORDERS]
-        self._number = 0
-        self._sequences: dict[int, int] = {}
+        self._record_count = 0
+        self._next_sequences: dict[int, int] = {}
         """The next sequence number of each partition in the current epoch."""
-        self._enlisted: set[int] = set()
-        self._is_sure = True
+        self._enlisted_partitions: set[int] = set()
+        self._is_epoch_state_known = True
         """Whether every call of the current epoch, other than writes, got a response."""
-        self._shunned: set[int] = set()
+        self._in_doubt_partitions: set[int] = set()
         """Partitions at which a write of this epoch may still arrive, so that no other transaction may use them."""
-        self._past: list[tuple[AnyMethod, Any]] = []
+        self._replayable_calls: list[tuple[AnyMethod, Any]] = []
         """Earlier calls, which may be replayed at any time."""
-        self._claim: Claim | None = None
+        self._takeover_attempt: TakeoverAttempt | None = None
         self._opened = 0
         """When the last transaction began, in microseconds of global virtual time."""
-        self._work: asyncio.Task[None] | None = None
+        self._lifetime_task: asyncio.Task[None] | None = None
 
     @property
     def is_alive(self) -> bool:
-        return self.process.is_alive and self._work is not None and not self._work.done()
+        return self.process.is_alive and self._lifetime_task is not None and not self._lifetime_task.done()
 
     def start(self) -> None:
-        self._work = self._cluster.spawn(self.process, self._run_lifetime())
+        self._lifetime_task = self._cluster.spawn(self.process, self._run_lifetime())
 
     def leave(self) -> None:
         """Ask the process to finish. Must be called on its loop."""
@@ -95,15 +95,15 @@ class User:
         before: types_pb2.Transaction | None = None
         while not self.is_leaving:
             try:
-                transaction = await self._begin(before)
+                transaction = await self._take_over_transactional_id(before)
                 while not self.is_leaving:
                     before = transaction
-                    transaction = await self._transact(transaction)
+                    transaction = await self._run_transaction(transaction)
                     await self._replay_request()
                     await asyncio.sleep(self._rng.expovariate(1.0) * self._plan.pause_ms / 1000)
             except FencedProducer as error:
                 self._history.counts["users fenced"] += 1
-                self._expect_reason(error)
+                self._check_fencing_explained(error)
                 if before is not None:
                     await self._act_as_zombie(before)
                 before = None
@@ -119,36 +119,36 @@ class User:
         """Commit one transaction with a record in every partition."""
         while True:
             try:
-                transaction = await self._begin(None)
-                unit = self._unit(transaction)
+                transaction = await self._take_over_transactional_id(None)
+                unit = self._record_transaction_start(transaction)
                 for partition in range(self._partitions):
                     await self._write(unit, transaction, partition)
-                await self._end(unit, transaction, commit=True)
+                await self._end_transaction(unit, transaction, commit=True)
             except CallTimedOut:
                 continue
             return
 
     async def _act_as_zombie(self, transaction: types_pb2.Transaction) -> None:
         """Keep using a transaction after being fenced, as a zombie does."""
-        self._past.clear()
+        self._replayable_calls.clear()
         for _ in range(self._rng.choice((0, 1, 2))):
-            unit = self._unit(transaction, ", fenced")
+            unit = self._record_transaction_start(transaction, ", fenced")
             with suppress(CallTimedOut, RaftmqError):  # some partitions may not have been notified yet
                 await self._write(unit, transaction, self._rng.randrange(self._partitions))
                 self._history.counts["writes after a fence"] += 1
             with suppress(CallTimedOut, RaftmqError):
-                await self._end(unit, transaction, commit=True)
+                await self._end_transaction(unit, transaction, commit=True)
                 raise AssertionError(f"T3 fencing: {unit.name} was committed although its producer was fenced")
 
     async def _replay_request(self) -> None:
         """Replay an earlier request, as if it had been delayed."""
-        if self._past and self._rng.random() < self._plan.repeats:
-            method, request = self._rng.choice(self._past)
-            answer = await self._repeat(method, request)
+        if self._replayable_calls and self._rng.random() < self._plan.repeats:
+            method, request = self._rng.choice(self._replayable_calls)
+            answer = await self._repeat_call(method, request)
             if isinstance(answer, transactions_pb2.EndTransactionResponse):
                 self._history.note_producer_id(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
 
-    async def _begin(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
+    async def _take_over_transactional_id(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
         """Take over the transactional id.
 
         With `before`, most requests name that transaction's producer id and epoch, and then succeed only if no other
@@ -159,29 +159,29 @@ class User:
         if before is not None and self._rng.random() < 0.7:
             request.producer_id, request.producer_epoch = before.producer_id, before.producer_epoch
         claim = self._history.note_takeover_started(self.life.id)
-        self._is_sure = True
-        if self._claim is not None and request.producer_id:
-            claim.invoked = self._claim.invoked  # it keeps its producer id
-        self._claim = claim
+        self._is_epoch_state_known = True
+        if self._takeover_attempt is not None and request.producer_id:
+            claim.invoked = self._takeover_attempt.invoked  # it keeps its producer id
+        self._takeover_attempt = claim
         answer = await self._call_any_node(rpc_methods.BEGIN_TRANSACTION, request)
         # With a producer id, the coordinator would recognize a repeated call.
-        self._claim.may_come_again = not self._is_sure and not request.producer_id
-        self._history.note_takeover_done(self._claim, self.name, answer.producer_id, answer.producer_epoch)
+        self._takeover_attempt.may_come_again = not self._is_epoch_state_known and not request.producer_id
+        self._history.note_takeover_done(self._takeover_attempt, self.name, answer.producer_id, answer.producer_epoch)
         return self._begin_next_transaction(answer)
 
-    def _expect_reason(self, error: FencedProducer) -> None:
+    def _check_fencing_explained(self, error: FencedProducer) -> None:
         """Check that a FencedProducer error is explained by a timeout or by a takeover of the transactional id."""
         took_ms = (self._cluster.agenda.now - self._opened) / 1000
-        if self._claim is not None and took_ms < self._plan.limit_ms / 2 and self._run.is_timely:
-            self._history.check_fencing(self._claim, self.name, error)
+        if self._takeover_attempt is not None and took_ms < self._plan.limit_ms / 2 and self._workload.is_timely:
+            self._history.check_fencing(self._takeover_attempt, self.name, error)
 
     def _begin_next_transaction(self, answer: Any) -> types_pb2.Transaction:
         """Start a new transaction with the producer id and epoch from the coordinator's response, and return it."""
         self._history.note_producer_id(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
-        self._sequences = {}
-        self._enlisted = set()
-        self._is_sure = True
-        self._shunned = set()
+        self._next_sequences = {}
+        self._enlisted_partitions = set()
+        self._is_epoch_state_known = True
+        self._in_doubt_partitions = set()
         return types_pb2.Transaction(
             id=self.life.id,
             producer_id=answer.producer_id,
@@ -191,17 +191,17 @@ class User:
 
     # -- one transaction ---------------------------------------------------------------------------------------------
 
-    def _unit(self, transaction: types_pb2.Transaction, how: str = "") -> Unit:
+    def _record_transaction_start(self, transaction: types_pb2.Transaction, how: str = "") -> ClientTransaction:
         name = f"{self.life.id} of {self.name}{how}"
         self._opened = self._cluster.agenda.now
         return self._history.begin_transaction(name, transaction.producer_id, transaction.producer_epoch)
 
-    async def _transact(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
+    async def _run_transaction(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
         """Run one transaction and return the next. Raises the errors after which an application must reinitialize."""
         rng = self._rng
         plan = self._plan
-        unit = self._unit(transaction)
-        within = [partition for partition in range(self._partitions) if partition not in self._shunned]
+        unit = self._record_transaction_start(transaction)
+        within = [partition for partition in range(self._partitions) if partition not in self._in_doubt_partitions]
         try:
             for _ in range(rng.randint(0, plan.writes) if within else 0):
                 partitions = rng.sample(within, rng.choice((1, 1, min(2, len(within)))))
@@ -212,32 +212,36 @@ class User:
         except FencedProducer:
             raise
         except (CallTimedOut, RaftmqError) as error:
-            if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted):
+            if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted_partitions):
                 raise  # an open transaction is aborted when the id is taken over
             # Some clients ignore the failure, so their unacknowledged records may or may not be stored.
-            return await self._end(unit, transaction, commit=isinstance(error, CallTimedOut) and rng.random() < 0.3)
-        if self.life.keeps_epoch and not self._enlisted:
+            return await self._end_transaction(
+                unit, transaction, commit=isinstance(error, CallTimedOut) and rng.random() < 0.3
+            )
+        if self.life.keeps_epoch and not self._enlisted_partitions:
             if not within:
                 raise CallTimedOut
             return transaction  # in the older protocol, there is nothing to end
-        return await self._end(unit, transaction, commit=rng.random() < plan.commits)
+        return await self._end_transaction(unit, transaction, commit=rng.random() < plan.commits)
 
-    async def _add_other_work(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+    async def _add_other_work(
+        self, unit: ClientTransaction, transaction: types_pb2.Transaction, within: list[int]
+    ) -> None:
         """Add work other than records to the transaction. Subclasses override this."""
 
-    async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
+    async def _write(self, unit: ClientTransaction, transaction: types_pb2.Transaction, partition: int) -> None:
         """Write one batch with a sequence number, or plain records with or without an id."""
         rng = self._rng
         count = self._rng.choice((1, 1, 2))
         place = Partition(ORDERS, partition)
-        values = [self._value() for _ in range(count)]
+        values = [self._next_record_value() for _ in range(count)]
         request = broker_pb2.ProduceRequest(topic=ORDERS, partition=partition, transaction=transaction)
         request.acks = rng.choice((types_pb2.ACKS_ALL, types_pb2.ACKS_QUORUM))
         records = [types_pb2.Record(value=value) for value in values]
         form = "batch" if self.life.keeps_epoch else rng.choice(("batch", "batch", "named", "plain"))
         if form == "batch":
-            sequence = self._sequences.get(partition, 0)
-            self._sequences[partition] = sequence + count
+            sequence = self._next_sequences.get(partition, 0)
+            self._next_sequences[partition] = sequence + count
             request.batch.CopyFrom(
                 make_batch(
                     records,
@@ -254,39 +258,41 @@ class User:
         client = f"{unit.name} {form}" if form == "batch" else ""
         sends = [oracle.begin_send(value, place, Acks.ALL, client) for value in values]
         places = [self._history.begin_send(unit, send) for send in sends]
-        if self.life.keeps_epoch and partition not in self._enlisted:
-            await self._enlist(transaction, partition)
+        if self.life.keeps_epoch and partition not in self._enlisted_partitions:
+            await self._enlist_partition(transaction, partition)
         again = form != "plain"
         if again:
-            self._remember(rpc_methods.PRODUCE, request)
+            self._remember_for_replay(rpc_methods.PRODUCE, request)
         answer = await self._call_any_node(rpc_methods.PRODUCE, request, again=again, partition=partition)
         if again and rng.random() < self._plan.repeats:
-            await self._repeat(rpc_methods.PRODUCE, request, partition=partition)
+            await self._repeat_call(rpc_methods.PRODUCE, request, partition=partition)
         receipt = protobuf_conversion.receipt(answer.receipt, latency_us=0, attempts=1)
         for position, at in enumerate(places):
-            self._history.note_stored(unit, at, RecordReceipt(receipt, position))
+            self._history.note_send_acknowledged(unit, at, RecordReceipt(receipt, position))
 
-    def _value(self) -> bytes:
-        self._number += 1
-        return f"{self.name}:{self._number}".encode() + b"." * self._rng.choice((0, 0, 0, 200))
+    def _next_record_value(self) -> bytes:
+        self._record_count += 1
+        return f"{self.name}:{self._record_count}".encode() + b"." * self._rng.choice((0, 0, 0, 200))
 
-    async def _enlist(self, transaction: types_pb2.Transaction, partition: int) -> None:
+    async def _enlist_partition(self, transaction: types_pb2.Transaction, partition: int) -> None:
         request = transactions_pb2.EnlistRequest()
         request.transaction.CopyFrom(transaction)
         request.transaction.enlisted = False
         request.partitions.add(topic=ORDERS, partition=partition)
         await self._call_any_node(rpc_methods.ENLIST, request)
-        self._enlisted.add(partition)
+        self._enlisted_partitions.add(partition)
 
     # -- its end -----------------------------------------------------------------------------------------------------
 
-    async def _end(self, unit: Unit, transaction: types_pb2.Transaction, *, commit: bool) -> types_pb2.Transaction:
+    async def _end_transaction(
+        self, unit: ClientTransaction, transaction: types_pb2.Transaction, *, commit: bool
+    ) -> types_pb2.Transaction:
         """End the transaction and return the next. Raises the errors after which an application must reinitialize."""
-        keeps = self.life.keeps_epoch and self._is_sure
+        keeps = self.life.keeps_epoch and self._is_epoch_state_known
         request = transactions_pb2.EndTransactionRequest(transaction=transaction, commit=commit, keep_epoch=keeps)
         if commit:
             self._history.begin_commit(unit)
-        self._remember(rpc_methods.END_TRANSACTION, request)
+        self._remember_for_replay(rpc_methods.END_TRANSACTION, request)
         try:
             answer = await self._call_any_node(rpc_methods.END_TRANSACTION, request)
         except TransactionAborted:
@@ -302,7 +308,7 @@ class User:
             return await self._abort_after_commit(unit, request)
         (self._history.note_committed if commit else self._history.note_aborted)(unit)
         if self._rng.random() < self._plan.repeats:
-            again = await self._repeat(rpc_methods.END_TRANSACTION, request)
+            again = await self._repeat_call(rpc_methods.END_TRANSACTION, request)
             if again is not None:
                 self._history.note_producer_id(self.name, self.life.id, again.producer_id, again.producer_epoch)
         if not keeps:
@@ -310,13 +316,13 @@ class User:
         if not commit and answer.producer_epoch != transaction.producer_epoch:
             # Otherwise the next transaction would get this error, although it did not time out itself.
             raise FencedProducer("the coordinator had already aborted the transaction")
-        if not self._is_sure:
+        if not self._is_epoch_state_known:
             raise NotReady("an unanswered call may still be applied, so a new producer epoch is required")
-        self._enlisted = set()
+        self._enlisted_partitions = set()
         return transaction
 
     async def _abort_after_commit(
-        self, unit: Unit, request: transactions_pb2.EndTransactionRequest
+        self, unit: ClientTransaction, request: transactions_pb2.EndTransactionRequest
     ) -> types_pb2.Transaction:
         """Try to abort a transaction after an unconfirmed commit, which may already have taken effect."""
         self._history.counts["ends reversed"] += 1
@@ -331,18 +337,18 @@ class User:
         self._history.note_aborted(unit)
         return self._begin_next_transaction(answer)
 
-    def _remember(self, method: AnyMethod, request: Any) -> None:
+    def _remember_for_replay(self, method: AnyMethod, request: Any) -> None:
         if not self.life.keeps_epoch:
-            self._past = [*self._past[-9:], (method, request)]
+            self._replayable_calls = [*self._replayable_calls[-9:], (method, request)]
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
     def _note_in_doubt(self, partition: int | None) -> None:
         """Record that a call got no response and may be applied later. `partition` is set if the call was a write."""
         if partition is None:
-            self._is_sure = False
+            self._is_epoch_state_known = False
         else:
-            self._shunned.add(partition)
+            self._in_doubt_partitions.add(partition)
 
     async def _call_any_node(
         self, method: AnyMethod, request: Any, *, again: bool = True, partition: int | None = None
@@ -366,11 +372,11 @@ class User:
                     raise with_outcome(error, Outcome.UNKNOWN if is_doubtful else error.outcome) from None
                 if is_doubtful and not again:
                     raise CallTimedOut from None
-            if asyncio.get_running_loop().time() - began > TIMEOUT_S and not self._run.is_over:
+            if asyncio.get_running_loop().time() - began > TIMEOUT_S and not self._workload.is_over:
                 raise CallTimedOut
             await asyncio.sleep(self._rng.uniform(0.002, 0.05))
 
-    async def _repeat(self, method: AnyMethod, request: Any, partition: int | None = None) -> Any:
+    async def _repeat_call(self, method: AnyMethod, request: Any, partition: int | None = None) -> Any:
         """Repeat a call as if its response had been lost. Returns None on any failure."""
         self._history.counts["calls of transactions repeated"] += 1
         node = self._rng.choice(self._channels)

@@ -18,17 +18,17 @@ from raftmq.client.types import Acks
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, Outcome, RaftmqError
 from raftmq.testing.clients.producer import track_send
-from raftmq.testing.sim.models.client_history import Oracle, Partition
+from raftmq.testing.sim.models.client_history import OperationRecorder, Partition
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.scenarios.scenario_generator import Plan
 
 
 @dataclass(slots=True)
-class Task:
+class ClientTask:
     name: str
     client: Client
-    oracle: Oracle
+    oracle: OperationRecorder
     rng: Random
     _is_over: bool = False
     _resting: dict[asyncio.Future[None], None] = field(default_factory=dict)
@@ -82,7 +82,7 @@ Dress = Callable[[Random], dict[str, Any]]
 """Draws the optional fields of a record, as arguments of ``Producer.enqueue``."""
 
 
-async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {}) -> None:
+async def produce(task: ClientTask, plan: ProducerPlan, dress: Dress = lambda rng: {}) -> None:
     """Send bursts of records until the run is over; then wait for every answer."""
     number = 0
     while not task.should_stop():
@@ -97,14 +97,14 @@ async def produce(task: Task, plan: ProducerPlan, dress: Dress = lambda rng: {})
                 delivery_timeout_ms=plan.delivery_ms,
                 request_timeout_ms=plan.request_ms,
             ) as producer:
-                number = await _bursts(task, plan, producer, number, dress)
+                number = await _send_bursts(task, plan, producer, number, dress)
         except RaftmqError as error:
             # Replace a producer after a fatal error (fencing or a sequence gap), as a restarted program would.
             task.oracle.counts[f"producer ended {error.reason}"] += 1
             await task.rest(0.2)
 
 
-async def _bursts(task: Task, plan: ProducerPlan, producer: Producer, number: int, dress: Dress) -> int:
+async def _send_bursts(task: ClientTask, plan: ProducerPlan, producer: Producer, number: int, dress: Dress) -> int:
     rng = task.rng
     client = f"{task.name} from {number}"
     if plan.idempotent:
@@ -123,7 +123,7 @@ async def _bursts(task: Task, plan: ProducerPlan, producer: Producer, number: in
     return number
 
 
-async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_ms: float = 0.0) -> None:
+async def consume(task: ClientTask, topic: str, partition: int, max_bytes: int, pause_ms: float = 0.0) -> None:
     """Consume a partition from its start, tracking the offset. `pause_ms` is the average time spent on a record."""
     expected = 0
     key = Partition(topic, partition)
@@ -145,7 +145,7 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
                     if pause_ms:
                         await task.rest(task.rng.expovariate(1.0) * pause_ms / 1000)
         except OffsetOutOfRange as error:
-            expected = task.oracle.out_of_range(key, expected, error)
+            expected = task.oracle.note_out_of_range(key, expected, error)
         except RaftmqError as error:
             task.oracle.counts[f"consumer {error.reason}"] += 1
             # An unreadable disk loses no data, because other replicas hold the same records.
@@ -154,18 +154,18 @@ async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_
             await task.rest(0.1)
 
 
-async def ask_bounds(task: Task, topic: str) -> None:
+async def poll_offset_bounds(task: ClientTask, topic: str) -> None:
     while not task.should_stop():
         since = task.oracle.begin_offsets_request()
         try:
             answers = await task.client.list_offsets(topic, timeout_ms=4_000)
-            task.oracle.note_bounds(since, topic, answers)
+            task.oracle.note_offset_bounds(since, topic, answers)
         except RaftmqError as error:
             task.oracle.counts[f"bounds {error.reason}"] += 1
         await task.rest(task.rng.uniform(0.02, 0.4))
 
 
-async def churn_topics(task: Task, pause_ms: float) -> None:
+async def churn_topics(task: ClientTask, pause_ms: float) -> None:
     """Repeatedly create and delete topics with a few names."""
     while not task.should_stop():
         name = f"churn-{task.rng.randrange(3)}"
@@ -182,7 +182,7 @@ async def churn_topics(task: Task, pause_ms: float) -> None:
         await task.rest(task.rng.uniform(0.2, 2.0) * pause_ms / 1000)
 
 
-async def alter_topics(task: Task, topics: Sequence[str], pause_ms: float) -> None:
+async def alter_topics(task: ClientTask, topics: Sequence[str], pause_ms: float) -> None:
     """Repeatedly change the deduplication window of topics, each time conditional on the version that was read.
 
     The windows are wide enough for every record of a run, so that nothing that clients were promised changes.
@@ -205,7 +205,7 @@ async def alter_topics(task: Task, topics: Sequence[str], pause_ms: float) -> No
         await task.rest(task.rng.uniform(0.2, 2.0) * pause_ms / 1000)
 
 
-async def create(task: Task, plan: Plan) -> None:
+async def create(task: ClientTask, plan: Plan) -> None:
     """Create the topics of the run, retrying until that succeeds."""
     for name, partitions in sorted(plan.topics.items()):
 
@@ -242,7 +242,7 @@ async def retry_until_done(attempt: Callable[[], Awaitable[object]]) -> None:
             return
 
 
-async def read_whole(client: Client, topic: str, number: int) -> list[tuple[int, bytes, int]]:
+async def read_whole_partition(client: Client, topic: str, number: int) -> list[tuple[int, bytes, int]]:
     """Read a whole partition, and return the (offset, value, leader epoch) of each record."""
     while True:
         try:

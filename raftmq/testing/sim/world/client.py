@@ -34,7 +34,7 @@ class SimChannel(NodeChannel):
         self._network = network
         self._process = process
         self._node = node
-        self._receives = ReceiveStreams(self._unary_receive, self._open_work_stream) if receive_streams else None
+        self._receive_streams = ReceiveStreams(self._unary_receive, self._open_work_stream) if receive_streams else None
 
     @property
     def boot(self) -> int:
@@ -44,24 +44,24 @@ class SimChannel(NodeChannel):
 
     async def call(self, method: AnyMethod, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Send a request over the simulated network, and return the response. Latency does not depend on its size."""
-        if self._receives is not None and method is rpc_methods.RECEIVE:
-            with self._avoiding_failed_node():
-                return await self._receives(request, timeout=timeout_ms / 1000, metadata=None)
-        return await self._unary(method, request, timeout_ms)
+        if self._receive_streams is not None and method is rpc_methods.RECEIVE:
+            with self._marking_node_on_failure():
+                return await self._receive_streams(request, timeout=timeout_ms / 1000, metadata=None)
+        return await self._unary_call(method, request, timeout_ms)
 
     async def _unary_receive(self, request: Any, *, timeout: float, metadata: None) -> Any:
-        return await self._unary(rpc_methods.RECEIVE, request, round(timeout * 1000))
+        return await self._unary_call(rpc_methods.RECEIVE, request, round(timeout * 1000))
 
     def _open_work_stream(self, *, metadata: None) -> SimWorkStream:
         return SimWorkStream(self._network, self._process, self._node)
 
-    async def _unary(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
+    async def _unary_call(self, method: AnyMethod, request: Any, timeout_ms: int) -> Any:
         data = request.SerializeToString()
 
         async def serve(target: NodeProcess) -> bytes:
             return await target.serve_client(method.path, data, timeout_ms)
 
-        return method.response.FromString(await self._exchange(serve, timeout_ms))
+        return method.response.FromString(await self._call_over_network(serve, timeout_ms))
 
     async def produce(self, request: Any, *, timeout_ms: int, load: CallSize | None = None) -> Any:
         """Send a produce request over the simulated network. Each is a separate call, so it may overtake an earlier
@@ -106,21 +106,21 @@ class SimChannel(NodeChannel):
             answers.extend(await target.serve_client_stream(method.path, request.SerializeToString()))
             return b""
 
-        await self._exchange(serve, timeout_ms)
+        await self._call_over_network(serve, timeout_ms)
         for answer in answers:
             yield method.response.FromString(answer)
 
-    async def _exchange(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
-        with self._avoiding_failed_node():
+    async def _call_over_network(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
+        with self._marking_node_on_failure():
             return await self._network.call(self._process, self._node, serve, timeout_ms / 1000)
 
     @contextmanager
-    def _avoiding_failed_node(self) -> Iterator[None]:
+    def _marking_node_on_failure(self) -> Iterator[None]:
         """Mark the node as failed if the block raises a transport error."""
         try:
             yield
         except RaftmqError as error:
-            if grpc_status.is_bare(error) or (
+            if grpc_status.is_transport_error(error) or (
                 isinstance(error, Unavailable) and error.message.startswith("no connection")
             ):
                 self._note_failure()
@@ -128,8 +128,8 @@ class SimChannel(NodeChannel):
 
     async def close(self) -> None:
         """Close the idle Work streams. There is no connection to close."""
-        if self._receives is not None:
-            self._receives.close()
+        if self._receive_streams is not None:
+            self._receive_streams.close()
 
 
 def sim_client(

@@ -31,7 +31,7 @@ from raftmq.testing.sim.world.disk import SimDriver
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, FRONT_END_PORTS, PEER_PORT, NodeProcess, ObservedCore, SimNode
 from raftmq.testing.sim.world.object_store import SimObjectStore
-from raftmq.testing.sim.world.process import Agenda, Process, SimClock, Trace
+from raftmq.testing.sim.world.process import EventQueue, Process, SimClock, Trace
 
 T = TypeVar("T")
 
@@ -53,9 +53,9 @@ class SimCluster:
     or their wall clocks differ.
     """
 
-    def __init__(self, plan: Plan, *, keep_trace: bool = False, agenda: Agenda | None = None) -> None:
+    def __init__(self, plan: Plan, *, keep_trace: bool = False, agenda: EventQueue | None = None) -> None:
         self.plan = plan
-        self.agenda = agenda or Agenda()
+        self.agenda = agenda or EventQueue()
         self.trace = Trace(keep_trace)
         self.storage_failed: Callable[[SimNode], None] = lambda node: node.kill()
         self.nodes: dict[int, SimNode] = {}
@@ -69,9 +69,9 @@ class SimCluster:
         self.machines: list[SimNode] = []
         """The current nodes and those that have left."""
         for number in self.config.process_ids:
-            self._add(number, self.config)
+            self._add_node(number, self.config)
 
-    def _add(self, number: int, config: ClusterConfig) -> SimNode:
+    def _add_node(self, number: int, config: ClusterConfig) -> SimNode:
         plan = self.plan
         rng = Random(f"node {number} {self.plan.seed}")
         rate = plan.clock_rates[number - 1] if number <= len(plan.clock_rates) else 1000
@@ -87,9 +87,9 @@ class SimCluster:
         Its configuration lists all nodes, and the others' are unchanged.
         """
         number = len(self.machines) + 1
-        return self._add(number, _config(self.plan, number))
+        return self._add_node(number, _config(self.plan, number))
 
-    def set_processes(self, host: int, processes: int) -> list[SimNode]:
+    def add_host_processes(self, host: int, processes: int) -> list[SimNode]:
         """Increase the number of broker processes on a stopped host, and return their nodes without starting them.
 
         Only that host's configuration changes.
@@ -99,7 +99,7 @@ class SimCluster:
         config = before.model_copy(update={"nodes": tuple(nodes)})
         numbers = config.node(host).entry.process_ids
         for number in numbers:
-            (self.nodes.get(number) or self._add(number, config)).config = config.node(number)
+            (self.nodes.get(number) or self._add_node(number, config)).config = config.node(number)
         return [self.nodes[number] for number in numbers]
 
     def retire(self, node: SimNode) -> None:
@@ -114,25 +114,25 @@ class SimCluster:
         for number in self.nodes:
             self.agenda.after(self._rng.randint(0, 50_000), self.nodes[number].boot)
 
-    def start_again(self, node: SimNode) -> None:
+    def restart_if_stopped(self, node: SimNode) -> None:
         """Restart a node, unless it is already running or its machine was retired."""
         if node.process is None and self.nodes.get(node.number) is node:
             node.boot()
 
     def run(self, micros: int, until: Callable[[], bool] | None = None) -> bool:
         """Advance virtual time by `micros`, or until `until` returns true. Returns whether it did."""
-        with _quiet_logs():
+        with _silence_node_logs():
             return self.agenda.run(self.agenda.now + micros, until or (lambda: False))
 
-    def skip(self, micros: int) -> None:
+    def skip_time(self, micros: int) -> None:
         """Advance every clock by `micros` at once, without simulating that time. Timers that are then due fire late."""
         for node in self.nodes.values():
             node.clock.jump(micros)
             if node.process is not None:
-                node.process.rearm()
+                node.process.reschedule_timer()
         for process in self.clients.values():
             process.clock.jump(micros)
-            process.rearm()
+            process.reschedule_timer()
 
     def expect(self, micros: int, holds: Callable[[], bool], complaint: str) -> None:
         """Run until `holds` returns true. Raises RecoveryTimeout after `micros` of virtual time."""
@@ -157,14 +157,14 @@ class SimCluster:
 
     def client(self, name: str = "client") -> tuple[Process, Client]:
         process = self.client_process(name)
-        return process, self.client_in(process, name)
+        return process, self.create_client_in_process(process, name)
 
     def client_process(self, name: str) -> Process:
         number = max(FIRST_CLIENT, max(self.nodes) + 1) + len(self.clients)
         process = self.clients[number] = _ClientProcess(self, name, number)
         return process
 
-    def client_in(self, process: Process, name: str) -> Client:
+    def create_client_in_process(self, process: Process, name: str) -> Client:
         """Return a new client in a process that may already have others."""
         rng = Random(f"retry {name} {process.number} {self.plan.seed}")
         return sim_client(self.network, process, self.nodes, rng, receive_streams=self.plan.receive_streams)
@@ -178,7 +178,7 @@ class SimCluster:
     def spawn(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a process. Whatever it raises fails the run."""
         task = process.start_task(work)
-        task.add_done_callback(lambda done: _report(process, done))
+        task.add_done_callback(lambda done: _record_task_failure(process, done))
         return task
 
     def finish(self, process: Process, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
@@ -191,7 +191,7 @@ class SimCluster:
     def close(self) -> None:
         """End all remaining coroutines after the run, including those of dead processes."""
         self.checker.mute()
-        with _quiet_logs():
+        with _silence_node_logs():
             for process in [*self.processes, *self.clients.values()]:
                 process.kill()
                 process.loop.close()
@@ -200,7 +200,7 @@ class SimCluster:
     def events(self) -> int:
         """The number of delivered messages, fired timers, syncs and reads."""
         timers = sum(process.loop.timers_run for process in [*self.processes, *self.clients.values()])
-        return self.network.delivered + timers + sum(driver.syncs + driver.reads for driver in self.drivers)
+        return self.network.delivered + timers + sum(driver.syncs + driver.reads for driver in self.storage_drivers)
 
     def digest(self) -> str:
         """Return a hash, in 16 hexadecimal digits, of a finished run's events, committed entries and client
@@ -219,7 +219,7 @@ class SimCluster:
         return [process for node in self.machines for process in node.processes]
 
     @property
-    def drivers(self) -> list[SimDriver]:
+    def storage_drivers(self) -> list[SimDriver]:
         """The storage drivers of all node processes that ever ran."""
         return [process.driver for process in self.processes if process.driver is not None]
 
@@ -243,19 +243,19 @@ class SimCluster:
     # -- watching ----------------------------------------------------------------------------------------------------
 
     def on_turn(self, process: NodeProcess, groups: set[GroupId]) -> None:
-        self.check_loop(process)  # check this first, because an exception leaves inconsistent state
+        self.raise_callback_failures(process)  # check this first, because an exception leaves inconsistent state
         self.checker.on_turn(process, groups)
 
     def on_disk_failure(self, process: NodeProcess, error: BaseException) -> None:
-        self.note(process.name, f"disk failed: {error}")
-        self.agenda.after(0, self._end_failed, process)
+        self.trace_event(process.name, f"disk failed: {error}")
+        self.agenda.after(0, self._handle_storage_failure, process)
 
-    def _end_failed(self, process: NodeProcess) -> None:
+    def _handle_storage_failure(self, process: NodeProcess) -> None:
         if process.is_alive:
             self.storage_failed(process.node)
 
     def on_restart(self, process: NodeProcess) -> None:
-        self.note(process.name, "starts anew: its disk was put back")
+        self.trace_event(process.name, "starts anew: its disk was put back")
         self.agenda.after(0, self._restart_process, process)
 
     def _restart_process(self, process: NodeProcess) -> None:
@@ -265,13 +265,13 @@ class SimCluster:
             process.node.boot()
 
     def on_boot(self, process: NodeProcess) -> None:
-        self.note(process.name, "boot" + (" SUSPECT" if process.node.store.identity.suspect else ""))
+        self.trace_event(process.name, "boot" + (" SUSPECT" if process.node.store.identity.suspect else ""))
         self.checker.on_boot(process)
 
-    def note(self, who: str, what: str) -> None:
-        self.trace.note(self.agenda.now, who, what)
+    def trace_event(self, who: str, what: str) -> None:
+        self.trace.record_event(self.agenda.now, who, what)
 
-    def check_loop(self, process: Process) -> None:
+    def raise_callback_failures(self, process: Process) -> None:
         """Raise Failure if a callback of the process has raised an exception, which is always a bug."""
         if process.loop.failures:
             raise Failure(
@@ -281,7 +281,7 @@ class SimCluster:
     def trace_arrival(self, source: NodeProcess, target: NodeProcess, channel: Channel, frame: Frame) -> Frame:
         """Add an arriving peer message to the event trace and return it, serialized and parsed again if the scenario
         asks for that."""
-        self.note(f"{source.name}>{target.number}", describe(channel, frame))
+        self.trace_event(f"{source.name}>{target.number}", describe(channel, frame))
         if not self.plan.through_codec:
             return frame
         data = b"".join(piece.data for piece in encode_frame(frame))
@@ -308,10 +308,10 @@ class _ClientProcess(Process):
         self._cluster = cluster
 
     def after_turn(self) -> None:
-        self._cluster.check_loop(self)
+        self._cluster.raise_callback_failures(self)
 
 
-def _report(process: Process, task: asyncio.Task[Any]) -> None:
+def _record_task_failure(process: Process, task: asyncio.Task[Any]) -> None:
     error = None if task.cancelled() else task.exception()
     if error is not None:
         process.loop.failures.append(error)
@@ -382,7 +382,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
 
 
 @contextmanager
-def _quiet_logs() -> Iterator[None]:
+def _silence_node_logs() -> Iterator[None]:
     """Silence the logs of nodes, because thousands of them start and die."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))

@@ -71,14 +71,14 @@ class SimDriver:
         self.trap: Callable[[str], bool] = lambda moment: False
         """Called between the storage thread's steps ("written", "synced") to decide whether the process dies there."""
         self._replicas: ReplicaManager
-        self._round_due = False
+        self._is_round_scheduled = False
         self._timer: Handle | None = None
-        self._armed_for = Tick(0)
+        self._timer_deadline = Tick(0)
         self._queue: list[Round] = []
         self._is_busy = False
-        self._unsynced: list[WriteOp] = []
+        self._unsynced_writes: list[WriteOp] = []
         """The writes that become durable with the next sync, regardless of what triggers it."""
-        self._unsettled = 0
+        self._settle_timer_generation = 0
         self._stopped = False
         self.syncs = 0
         self.reads = 0
@@ -91,25 +91,25 @@ class SimDriver:
 
     def wake(self) -> None:
         """Schedule the next batch of disk writes for the end of this event loop iteration."""
-        if not self._round_due and not self._stopped:
-            self._round_due = True
+        if not self._is_round_scheduled and not self._stopped:
+            self._is_round_scheduled = True
             self._process.loop.call_soon(self._run_round)
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         """Read batches for a consumer. Raises DataLoss if the stored data cannot be read."""
-        return await self._for_reader(partial(self._store.read_batches, generation, offset, end, max_bytes))
+        return await self._read_on_storage_thread(partial(self._store.read_batches, generation, offset, end, max_bytes))
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
         """Read entries like ``Store.read_entries``. Raises DataLoss if the stored data cannot be read."""
-        return await self._for_reader(partial(self._store.read_entries, generation, first, last, max_bytes))
+        return await self._read_on_storage_thread(partial(self._store.read_entries, generation, first, last, max_bytes))
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Call `work` with the store and return its result. Raises DataLoss if the stored data cannot be read."""
-        return await self._for_reader(partial(work, self._store))
+        return await self._read_on_storage_thread(partial(work, self._store))
 
-    async def _for_reader(self, work: Callable[[], T]) -> T:
+    async def _read_on_storage_thread(self, work: Callable[[], T]) -> T:
         answer = self._process.loop.create_future()
 
         def read() -> None:
@@ -122,32 +122,32 @@ class SimDriver:
             else:
                 self._process.post(lambda: None if answer.done() else answer.set_result(result))
 
-        self._on_thread(random_between(self._rng, self._speed.read), read)
+        self._schedule_on_storage_thread(random_between(self._rng, self._speed.read), read)
         read_back: T = await answer
         return read_back
 
     # -- on the loop -------------------------------------------------------------------------------------------------
 
     def _run_round(self) -> None:
-        self._round_due = False
+        self._is_round_scheduled = False
         if self._stopped:
             return
         made, reads = self._replicas.round()
         if made is not None:
             self._queue.append(made)
-            self._next()
+            self._start_queued_writes()
         for order in reads:
-            self._on_thread(random_between(self._rng, self._speed.read), self._read, order)
+            self._schedule_on_storage_thread(random_between(self._rng, self._speed.read), self._read, order)
         self.rearm()
 
     def rearm(self) -> None:
         """Reschedule the timer for the replicas' earliest deadline, such as an election timeout or a heartbeat."""
         deadline = self._replicas.next_deadline()
         if self._timer is not None:
-            if deadline == self._armed_for:
+            if deadline == self._timer_deadline:
                 return
             self._timer.cancel()
-        self._armed_for = deadline
+        self._timer_deadline = deadline
         delay = max(0, deadline - self._process.clock.tick()) / 1000
         self._timer = self._process.loop.call_later(delay, self._tick)
 
@@ -156,7 +156,7 @@ class SimDriver:
         if self._stopped:
             return
         self._replicas.tick()
-        if not self._round_due:
+        if not self._is_round_scheduled:
             self.rearm()
 
     def _on_persisted(self, rounds: list[Round]) -> None:
@@ -175,16 +175,16 @@ class SimDriver:
 
     # -- on the threads ----------------------------------------------------------------------------------------------
 
-    def _on_thread(self, delay: int, call: Callable[..., None], *args: object) -> None:
-        self._process.agenda.after(delay, self._process.on_thread, call, *args)
+    def _schedule_on_storage_thread(self, delay: int, call: Callable[..., None], *args: object) -> None:
+        self._process.agenda.after(delay, self._process.run_as_thread, call, *args)
 
-    def _next(self) -> None:
+    def _start_queued_writes(self) -> None:
         """Pass the queued write batches to the simulated storage thread if it is idle."""
         if not self._is_busy and self._queue:
             self._is_busy = True
             rounds = self._queue
             self._queue = []
-            self._on_thread(random_between(self._rng, HANDOVER_MICROS), self._write, rounds)
+            self._schedule_on_storage_thread(random_between(self._rng, HANDOVER_MICROS), self._write, rounds)
 
     def _write(self, rounds: list[Round]) -> None:
         rounds += self._queue  # take everything that was queued before the storage thread started
@@ -195,22 +195,22 @@ class SimDriver:
                 if self._speed.full:
                     raise StorageStalled("the disk is full")
                 self._store.write(ops)
-                self._unsynced += ops
+                self._unsynced_writes += ops
         except StorageStalled:
-            self._on_thread(STALL_PAUSE_MICROS, self._write, rounds)
+            self._schedule_on_storage_thread(STALL_PAUSE_MICROS, self._write, rounds)
         except StorageError as error:
             self._process.post(self._fail, error)
         else:
             if self.trap("written"):
                 return
             if any(io_round.must_sync for io_round in rounds):
-                self._on_thread(random_between(self._rng, self._speed.sync), self._sync, rounds)
+                self._schedule_on_storage_thread(random_between(self._rng, self._speed.sync), self._sync, rounds)
             else:
                 self._on_write_done(rounds)
 
     def _sync(self, rounds: list[Round]) -> None:
         if self._speed.hung:
-            self._on_thread(STALL_PAUSE_MICROS, self._sync, rounds)
+            self._schedule_on_storage_thread(STALL_PAUSE_MICROS, self._sync, rounds)
             return
         try:
             self._store.sync()
@@ -218,17 +218,17 @@ class SimDriver:
             self._process.post(self._fail, error)
             return
         self.syncs += 1
-        durable = self._unsynced
-        self._unsynced = []
-        self._process.node.durable.note(durable)
+        durable = self._unsynced_writes
+        self._unsynced_writes = []
+        self._process.node.durable.record_durable_ops(durable)
         if self.trap("synced"):
             return
-        self._unsettled += 1
-        self._on_thread(SETTLE_MICROS, self._settle, self._unsettled)
+        self._settle_timer_generation += 1
+        self._schedule_on_storage_thread(SETTLE_MICROS, self._settle_store_if_idle, self._settle_timer_generation)
         self._on_write_done(rounds)
 
-    def _settle(self, number: int) -> None:
-        if number == self._unsettled and not self._is_busy and not self._stopped:
+    def _settle_store_if_idle(self, number: int) -> None:
+        if number == self._settle_timer_generation and not self._is_busy and not self._stopped:
             try:
                 self._store.settle()
             except StorageError as error:
@@ -237,7 +237,7 @@ class SimDriver:
     def _on_write_done(self, rounds: list[Round]) -> None:
         self._is_busy = False
         self._process.post(self._unless_stopped, self._on_persisted, rounds)
-        self._next()
+        self._start_queued_writes()
 
     def _read(self, order: ReadOrder) -> None:
         self.reads += 1
@@ -258,7 +258,7 @@ class DurableState:
         self.last: dict[int, LogIndex] = {}
         """Last durable log index, by replica generation."""
 
-    def note(self, ops: list[WriteOp]) -> None:
+    def record_durable_ops(self, ops: list[WriteOp]) -> None:
         """Record that `ops` have become durable."""
         for op in ops:
             match op:
@@ -269,7 +269,7 @@ class DurableState:
                 case TruncateFrom(generation, index, _):
                     self.last[generation] = min(self.last.get(generation, LogIndex(0)), LogIndex(index - 1))
 
-    def reread(self, store: Store) -> None:
+    def reset_from_store(self, store: Store) -> None:
         """Reset the record to the contents that a process found when it opened the disk."""
         self.rows = {row.group: row for row in store.replicas()}
         self.last = {}

@@ -81,14 +81,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.name = name
         self.failures: list[BaseException] = []
         """The exceptions that callbacks raised. Production would log them, but the simulation treats them as bugs."""
-        self._micros = micros
+        self._clock_micros = micros
         self._due = due
         self._ready: deque[Handle] = deque()
         self._timers: list[tuple[int, int, Handle]] = []
-        self._numbers = count()
+        self._sequence_numbers = count()
         self._is_running = False
         self.timers_run = 0
-        self._task_factory: Callable[..., Any] = self._numbered_task
+        self._task_factory: Callable[..., Any] = self._create_numbered_task
 
     # -- the world's side --------------------------------------------------------------------------------------------
 
@@ -102,7 +102,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._is_running = False
 
     def _run_ready(self) -> None:
-        now = self._micros()
+        now = self._clock_micros()
         timers = self._timers
         ready = self._ready
         while timers and timers[0][0] <= now:
@@ -139,7 +139,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._ready.clear()
         self._timers.clear()
 
-    def next_timer(self) -> int | None:
+    def next_timer_deadline(self) -> int | None:
         """Return when the earliest timer is due, by the process's own clock."""
         timers = self._timers
         while timers:
@@ -152,7 +152,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # -- asyncio's side ----------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        return self._micros() / 1_000_000
+        return self._clock_micros() / 1_000_000
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -168,14 +168,14 @@ class SimLoop(asyncio.AbstractEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        return self.call_at(self._micros() / 1_000_000 + delay, callback, *args, context=context)
+        return self.call_at(self._clock_micros() / 1_000_000 + delay, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
         handle = Handle(callback, args, context, when)
         # Round up, so that a timer never fires early.
-        heappush(self._timers, (ceil(when * 1_000_000), next(self._numbers), handle))
+        heappush(self._timers, (ceil(when * 1_000_000), next(self._sequence_numbers), handle))
         if not self._is_running:
             self._due()
         return handle
@@ -189,8 +189,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         task: asyncio.Task[T] = self._task_factory(self, coro, name=name or "task", context=context)
         return task
 
-    def _numbered_task(self, _loop: object, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
-        return _NumberedTask(next(self._numbers), coro, loop=self, **options)
+    def _create_numbered_task(self, _loop: object, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
+        return _NumberedTask(next(self._sequence_numbers), coro, loop=self, **options)
 
     def get_task_factory(self) -> Any:
         return self._task_factory

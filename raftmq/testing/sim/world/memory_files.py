@@ -12,7 +12,7 @@ from random import Random
 from raftmq.node.storage.segments.files import FileWriter, OpenFile
 
 
-def _error(number: int) -> OSError:
+def _os_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
 
 
@@ -41,7 +41,7 @@ class MemoryFiles:
         self._sector_bytes = sector_bytes
         self._files: dict[str, _File] = {}
         self._durable_names: dict[str, _File] = {}
-        self._removed: dict[str, _File] = {}
+        self._removed_files: dict[str, _File] = {}
         """Kept only for `is_intact`."""
         self.is_full = False
         """While this is true, a write stores a part of its bytes and fails."""
@@ -58,7 +58,7 @@ class MemoryFiles:
         other = MemoryFiles(self._rng.getrandbits(64), self._sector_bytes)
         other._files = {name: replace(file, damage=file.damage.copy()) for name, file in self._files.items()}
         other._durable_names = other._files.copy()
-        other._removed = self._removed.copy()
+        other._removed_files = self._removed_files.copy()
         return other
 
     # -- faults ----------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class MemoryFiles:
 
     def put_back(self, name: str) -> None:
         """Undo `lose`."""
-        file = self._files[name] = self._durable_names[name] = self._removed.pop(name)
+        file = self._files[name] = self._durable_names[name] = self._removed_files.pop(name)
         file.is_lost = False
 
     # -- files.Files -----------------------------------------------------------------------------------------------
@@ -126,17 +126,17 @@ class MemoryFiles:
         return len(self._files[name].content)
 
     def open(self, name: str) -> OpenFile:
-        self._check_read()
-        file = self._files.get(name) or (self._removed.get(name) if self.is_intact else None)
+        self._maybe_inject_read_error()
+        file = self._files.get(name) or (self._removed_files.get(name) if self.is_intact else None)
         if file is None:
             self.failed_reads += 1
-            raise _error(errno.ENOENT)
+            raise _os_error(errno.ENOENT)
         return _Handle(self, file)
 
     @contextmanager
     def append(self, name: str, length: int) -> Iterator[FileWriter]:
         if (name in self._files) != bool(length):
-            raise _error(errno.ENOENT if length else errno.EEXIST)
+            raise _os_error(errno.ENOENT if length else errno.EEXIST)
         file = self._files.setdefault(name, _File())
         file.content = file.content[:length]
         file.clean = min(file.clean, length)
@@ -145,28 +145,28 @@ class MemoryFiles:
 
     def link(self, name: str, other: str) -> None:
         if name not in self._files:
-            if name in self._removed:
-                self._removed[other] = self._removed[name]
-            raise _error(errno.ENOENT)
+            if name in self._removed_files:
+                self._removed_files[other] = self._removed_files[name]
+            raise _os_error(errno.ENOENT)
         self._files[other] = self._files[name]
 
     def sync_names(self) -> None:
-        self._check_sync()
+        self._maybe_inject_sync_error()
         self._durable_names = self._files.copy()
 
     def remove(self, name: str) -> None:
         if (file := self._files.pop(name, None)) is not None:
-            self._removed[name] = file
+            self._removed_files[name] = file
 
-    def _check_read(self) -> None:
+    def _maybe_inject_read_error(self) -> None:
         if self.read_error_rate and self._rng.random() < self.read_error_rate:
             self.failed_reads += 1
-            raise _error(errno.EIO)
+            raise _os_error(errno.EIO)
 
-    def _check_sync(self) -> None:
+    def _maybe_inject_sync_error(self) -> None:
         if self.fails_next_sync:
             self.fails_next_sync = False
-            raise _error(errno.EIO)
+            raise _os_error(errno.EIO)
 
 
 class _Handle:
@@ -175,10 +175,10 @@ class _Handle:
         self._file = file
 
     def read(self, position: int, size: int) -> bytes:
-        self._directory._check_read()
+        self._directory._maybe_inject_read_error()
         if self._file.is_lost and not self._directory.is_intact:
             self._directory.failed_reads += 1
-            raise _error(errno.EIO)
+            raise _os_error(errno.EIO)
         content = self._file.content[position : position + size]
         damage = [(at - position, bits) for at, bits in self._file.damage.items() if 0 <= at - position < len(content)]
         if not damage or self._directory.is_intact:
@@ -193,7 +193,7 @@ class _Handle:
         content = b"".join(parts)
         if self._directory.is_full:
             self._file.content += content[: len(content) // 2]
-            raise _error(errno.ENOSPC)
+            raise _os_error(errno.ENOSPC)
         self._file.content += content
 
     def sync(self) -> None:
@@ -201,5 +201,5 @@ class _Handle:
         file = self._file
         clean = file.clean
         file.clean = len(file.content)
-        self._directory._check_sync()
+        self._directory._maybe_inject_sync_error()
         file.durable = file.durable[:clean].ljust(clean, b"\0") + file.content[clean:]

@@ -24,9 +24,9 @@ from raftmq.node.io_interfaces import (
     BatchRow,
     DropReplica,
     DropState,
+    PutCompacted,
     PutEntries,
-    PutHeld,
-    PutNode,
+    PutNodeValue,
     PutReplica,
     PutState,
     ReplicaRow,
@@ -41,10 +41,10 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.storage.integrity_checks import decode_entry, verify_entries
 from raftmq.node.storage.keys import node_key
-from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot
+from raftmq.node.storage.lost_write_detection import detect_loss, first_mark, mark_suspect, next_boot_count
 from raftmq.node.storage.row_codec import DiskIdentity
 from raftmq.node.storage.segments.tail_sizes import TailSizes
-from raftmq.node.storage.sync_checkpoint import MarkerRecord
+from raftmq.node.storage.sync_checkpoint import SyncCheckpointRecord
 from raftmq.testing.sim.world.memory_files import MemoryFiles
 
 
@@ -64,7 +64,7 @@ class MemoryLog:
         first = self.entries[0].index if self.entries else index
         return min(max(index - first, 0), len(self.entries))
 
-    def batch_from(self, offset: int) -> int:
+    def batch_position_from(self, offset: int) -> int:
         """Return the position in ``batches`` of the first batch that begins at or after `offset`."""
         return bisect_left(self.batches, offset, key=lambda batch: batch.base_offset)
 
@@ -85,26 +85,26 @@ class MemoryLog:
         if self.next_index is None or index >= self.next_index:
             return
         del self.entries[self.position(index) :]
-        del self.batches[self.batch_from(offset) :]
+        del self.batches[self.batch_position_from(offset) :]
         self.next_index = index
 
     def trim(self, index: LogIndex, offset: Offset) -> None:
         del self.entries[: self.position(index)]
-        del self.batches[: self.batch_from(offset)]
+        del self.batches[: self.batch_position_from(offset)]
         if (self.next_index or 0) < index:
             self.next_index = index
 
 
 @dataclass(slots=True)
-class HeldRows:
+class CompactedSegmentRows:
     """The in-memory keys and values of one replica's compacted segment (the ``held`` column family)."""
 
     values: dict[bytes, bytes] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)
     """The keys in sorted order."""
 
-    def copy(self) -> HeldRows:
-        return HeldRows(self.values.copy(), self.keys.copy())
+    def copy(self) -> CompactedSegmentRows:
+        return CompactedSegmentRows(self.values.copy(), self.keys.copy())
 
     def put(self, key: bytes, value: bytes | None) -> None:
         if value is None:
@@ -121,18 +121,18 @@ class HeldRows:
 
 
 @dataclass(slots=True)
-class Image:
+class DiskImage:
     """The contents of the simulated disk at one moment."""
 
     disk: DiskIdentity
     logs: dict[Generation, MemoryLog] = field(default_factory=dict)
     rows: dict[GroupId, ReplicaRow] = field(default_factory=dict)
     states: dict[Generation, dict[tuple[RowKind, bytes], bytes]] = field(default_factory=dict)
-    held: dict[Generation, HeldRows] = field(default_factory=dict)
+    held: dict[Generation, CompactedSegmentRows] = field(default_factory=dict)
     node: dict[bytes, bytes] = field(default_factory=dict)
 
-    def copy(self) -> Image:
-        return Image(
+    def copy(self) -> DiskImage:
+        return DiskImage(
             self.disk,
             {generation: log.copy() for generation, log in self.logs.items()},
             self.rows.copy(),
@@ -153,7 +153,7 @@ class Image:
                 case PutReplica(row):
                     self.rows[row.group] = row
                 case DropReplica(group, generation):
-                    self._drop(group, generation)
+                    self._drop_generation(group, generation)
                 case PutState(generation, kind, key, None):
                     self.states.get(generation, {}).pop((kind, key), None)
                 case PutState(generation, kind, key, bytes() as value):
@@ -162,16 +162,16 @@ class Image:
                     rows = self.states.get(generation, {})
                     for key in _state_keys(rows, kind, begin, end):
                         del rows[kind, key]
-                case PutHeld(generation, changes):
-                    held = self.held.setdefault(generation, HeldRows())
+                case PutCompacted(generation, changes):
+                    held = self.held.setdefault(generation, CompactedSegmentRows())
                     for key, kept in changes:
                         held.put(key, kept)
-                case PutNode(name, value):
+                case PutNodeValue(name, value):
                     self.node[node_key(name)] = value
                 case DiskIdentity():
                     self.disk = op
 
-    def _drop(self, group: GroupId, generation: Generation) -> None:
+    def _drop_generation(self, group: GroupId, generation: Generation) -> None:
         self.logs.pop(generation, None)
         self.states.pop(generation, None)
         self.held.pop(generation, None)
@@ -186,7 +186,7 @@ def _state_keys(
 
 
 NO_LOG = MemoryLog()
-NOTHING_HELD = HeldRows()
+NOTHING_HELD = CompactedSegmentRows()
 
 
 _KEPT_SYNCED = 64
@@ -198,8 +198,8 @@ class Disk:
     """The simulated disk, which outlives a process. ``journal[:synced]`` is durable, and ``sequence`` counts all
     batches ever written."""
 
-    base: Image
-    mark: MarkerRecord
+    base: DiskImage
+    mark: SyncCheckpointRecord
     files: MemoryFiles
     """The segment files. The store itself uses them only to inject faults."""
     journal: list[Sequence[WriteOp | DiskIdentity]] = field(default_factory=list)
@@ -217,7 +217,7 @@ class Disk:
         """Return the durable value of a key in the ``node`` column family."""
         for ops in reversed(self.journal[: self.synced]):
             for op in ops:
-                if isinstance(op, PutNode) and op.name == name:
+                if isinstance(op, PutNodeValue) and op.name == name:
                     return op.value
         return self.base.node.get(node_key(name))
 
@@ -229,11 +229,11 @@ class MemoryStore:
         """Create a store on a new, empty simulated disk. The caller derives `store_id` from the simulation's random
         seed."""
         assert store_id > 0
-        image = Image(DiskIdentity(node, store_id, BootCount(0)))
-        mark = MarkerRecord(BootCount(0), 0, Term(0), 0)
-        self._start(Disk(image, mark, MemoryFiles(store_id)))
+        image = DiskImage(DiskIdentity(node, store_id, BootCount(0)))
+        mark = SyncCheckpointRecord(BootCount(0), 0, Term(0), 0)
+        self._load_from_disk(Disk(image, mark, MemoryFiles(store_id)))
 
-    def _start(self, disk: Disk) -> None:
+    def _load_from_disk(self, disk: Disk) -> None:
         self._disk = disk
         self._image = disk.base.copy()
         for ops in disk.journal:
@@ -244,21 +244,21 @@ class MemoryStore:
         self.tail_sizes = TailSizes()
         self.corrupted = 0
         """Number of this process's reads that returned corrupted data."""
-        self._pending: MarkerRecord | None = None
+        self._pending: SyncCheckpointRecord | None = None
         self._boot(self._image.disk)
 
     def _boot(self, before: DiskIdentity) -> None:
         mark = self._disk.mark
         self.suspect_reason = detect_loss(mark, before.boot_count, self._disk.sequence)
         """A readable reason why this open found the disk suspect, or None."""
-        disk = replace(before, boot_count=next_boot(mark, before.boot_count))
+        disk = replace(before, boot_count=next_boot_count(mark, before.boot_count))
         ops: list[WriteOp | DiskIdentity] = []
         if self.suspect_reason is not None:
             suspicion = mark_suspect(self.replicas(), mark, before.lost)
             disk = replace(disk, lost=suspicion.lost)
             ops.extend(PutReplica(row) for row in suspicion.rows)
         ops.append(disk)
-        self._append(ops)
+        self._apply_and_journal(ops)
         self._disk.synced = len(self._disk.journal)
         mark = self._disk.mark = first_mark(disk, mark, self.replicas(), self._disk.sequence)
         self._term = mark.term
@@ -351,7 +351,7 @@ class MemoryStore:
         if self._failure is None:
             raise StorageRefused("the simulated disk is in use: call close(), kill() or crash() first")
         store = MemoryStore.__new__(MemoryStore)
-        store._start(self._disk)
+        store._load_from_disk(self._disk)
         return store
 
     # -- reads -----------------------------------------------------------------------------------------------------
@@ -366,7 +366,7 @@ class MemoryStore:
 
     def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         log = self._log(generation)
-        entries = self._readable(generation, log.entries[log.position(first) :])
+        entries = self._require_readable(generation, log.entries[log.position(first) :])
         return verify_entries(generation, first, (replace(e, payload=b"") if e.payload else e for e in entries))
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
@@ -378,7 +378,9 @@ class MemoryStore:
         start = log.position(first)
         stop = log.position(LogIndex(last + 1))
         for entry in verify_entries(
-            generation, first, self._readable(generation, self._as_read(generation, log.entries[start:stop]))
+            generation,
+            first,
+            self._require_readable(generation, self._apply_pending_bit_flip(generation, log.entries[start:stop])),
         ):
             size += entry.size
             if stored and size > max_bytes:
@@ -395,7 +397,9 @@ class MemoryStore:
         log = self._log(generation)
         entries = list[LogEntry]()
         at = log.position(first)
-        for entry in self._readable(generation, self._as_read(generation, log.entries[at : at + max_entries])):
+        for entry in self._require_readable(
+            generation, self._apply_pending_bit_flip(generation, log.entries[at : at + max_entries])
+        ):
             entries.append(entry)
             if (max_bytes := max_bytes - entry.size) <= 0:
                 break
@@ -403,7 +407,7 @@ class MemoryStore:
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         log = self._log(generation)
-        at = log.batch_from(offset + 1) - 1
+        at = log.batch_position_from(offset + 1) - 1
         if offset >= end:
             return []
         if at < 0 or offset >= log.batches[at].next_offset:
@@ -413,8 +417,8 @@ class MemoryStore:
             expected = log.batches[at].base_offset
         batches: list[BatchRow] = []
         size = 0
-        found_on_disk = self._as_read(generation, log.batches[at : log.batch_from(end)])
-        for entry in self._readable(generation, found_on_disk):
+        found_on_disk = self._apply_pending_bit_flip(generation, log.batches[at : log.batch_position_from(end)])
+        for entry in self._require_readable(generation, found_on_disk):
             if entry.base_offset != expected:
                 missing = offset if expected is None else expected
                 raise StorageError(
@@ -433,7 +437,7 @@ class MemoryStore:
         return self._failure is not None
 
     @contextmanager
-    def intact(self, *, with_damage: bool = False) -> Iterator[None]:
+    def bypassing_faults(self, *, with_damage: bool = False) -> Iterator[None]:
         """Let an observer read everything as it was written or, with `with_damage`, as it is stored. The injected
         faults stay for the node."""
         disk = self._disk
@@ -452,7 +456,7 @@ class MemoryStore:
             disk.damaged = damaged
             disk.files.is_intact = False
 
-    def _as_read(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:
+    def _apply_pending_bit_flip(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:
         """Return `entries` with the injected bit flip, if one is pending. Raises StorageError if a checksum detects
         it."""
         if self._flip is None or not entries:
@@ -494,7 +498,7 @@ class MemoryStore:
         values = self._image.held.get(generation, NOTHING_HELD).values
         return [values.get(key) for key in keys]
 
-    def _readable(self, generation: Generation, entries: Sequence[LogEntry]) -> Iterator[LogEntry]:
+    def _require_readable(self, generation: Generation, entries: Sequence[LogEntry]) -> Iterator[LogEntry]:
         for entry in entries:
             if (generation, entry.index) in self._disk.damaged:
                 self.corrupted += 1
@@ -508,7 +512,7 @@ class MemoryStore:
         if self._stall_next:
             self._stall_next = False
             raise StorageStalled("simulated write stall")
-        self._append(tuple(ops))
+        self._apply_and_journal(tuple(ops))
         for op in ops:
             match op:
                 case PutReplica(row):
@@ -561,7 +565,7 @@ class MemoryStore:
 
     def allow_segments(self) -> None:
         self.check()
-        self._append([replace(self._image.disk, has_segments=True)])
+        self._apply_and_journal([replace(self._image.disk, has_segments=True)])
 
     def fail(self, what: str, error: Exception) -> StorageError:
         self._failure = what
@@ -573,12 +577,12 @@ class MemoryStore:
             self._disk.mark = self._pending._replace(term=self._term, groups=self._groups)
             self._pending = None
 
-    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+    def mark_all_suspect(self, term: Term, boot_count: BootCount, ops: Sequence[PutNodeValue]) -> None:
         self.check()
         before = self._image.disk
         suspicion = mark_suspect(self.replicas(), None, before.lost, term)
         disk = replace(before, boot_count=BootCount(max(boot_count, before.boot_count)), lost=suspicion.lost)
-        self._append([*(PutReplica(row) for row in suspicion.rows), *ops, disk])
+        self._apply_and_journal([*(PutReplica(row) for row in suspicion.rows), *ops, disk])
         self._disk.synced = len(self._disk.journal)
 
     def close(self) -> None:
@@ -587,7 +591,7 @@ class MemoryStore:
             self.settle()
             self._failure = "the store is closed"
 
-    def _append(self, ops: Sequence[WriteOp | DiskIdentity]) -> None:
+    def _apply_and_journal(self, ops: Sequence[WriteOp | DiskIdentity]) -> None:
         self._image.apply(ops)
         self._disk.journal.append(ops)
         self._disk.sequence += 1

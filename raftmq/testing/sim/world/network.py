@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from raftmq.testing.sim.world.peer_connections import Dialer
 
 
-class Cut(Enum):
+class CutMode(Enum):
     """What a cut link does with traffic: drop it, hold it until the link is healed, or refuse connections."""
 
     DROP = "drop"
@@ -48,7 +48,7 @@ class Cut(Enum):
     REFUSE = "refuse"
 
 
-SILENT = (Cut.DROP, Cut.HOLD)
+SILENT = (CutMode.DROP, CutMode.HOLD)
 """The cuts that neither end is notified of."""
 
 
@@ -67,12 +67,12 @@ class NetworkConditions:
     stale_micros: int = 3_000_000
 
     @property
-    def is_unruly(self) -> bool:
+    def has_peer_message_faults(self) -> bool:
         return bool(self.lost or self.doubled or self.overtaken or self.stale)
 
     @property
     def has_faults(self) -> bool:
-        return self.is_unruly or bool(self.call_loss)
+        return self.has_peer_message_faults or bool(self.call_loss)
 
     def __str__(self) -> str:
         odds = {"lost": self.lost, "twice": self.doubled, "overtaken": self.overtaken, "stale": self.stale}
@@ -124,9 +124,9 @@ class Network:
         self._cluster = cluster
         self._agenda = cluster.agenda
         self._rng = Random(f"network {cluster.plan.seed}")
-        self._cuts: dict[tuple[int, int], Cut] = {}
+        self._cuts: dict[tuple[int, int], CutMode] = {}
         self._streams: dict[tuple[int, int], list[Stream]] = {}
-        self._limbo: dict[tuple[int, int], list[Stream]] = {}
+        self._ended_streams_with_frames: dict[tuple[int, int], list[Stream]] = {}
         """Streams that ended while frames were held on them.
 
         Those frames arrive late, when they are no longer expected.
@@ -141,27 +141,27 @@ class Network:
 
     # -- faults ------------------------------------------------------------------------------------------------------
 
-    def cut(self, source: int, target: int, how: Cut) -> None:
+    def cut(self, source: int, target: int, how: CutMode) -> None:
         """Cut the link from `source` to `target`, one way."""
         self._cuts[source, target] = how
         for stream in self._direct_streams(source, target):
-            if how is Cut.REFUSE:
+            if how is CutMode.REFUSE:
                 self.end(stream)
             else:
-                self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
+                self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out_if_still_cut, stream, how)
 
     def heal(self, source: int, target: int) -> None:
         """Restore one link. Buffered messages are delivered, and the streams of a link that dropped data are closed."""
         how = self._cuts.pop((source, target), None)
         streams = self._direct_streams(source, target)
-        for stream in [*self._limbo.pop((source, target), []), *streams]:
-            if how is Cut.DROP:
+        for stream in [*self._ended_streams_with_frames.pop((source, target), []), *streams]:
+            if how is CutMode.DROP:
                 self.end(stream)
             held = stream.held
             stream.held = []
             for frame in held:
                 self._send(stream, frame)
-            self.send_offer(stream)
+            self.send_relay_offer(stream)
 
     def _direct_streams(self, source: int, target: int) -> list[Stream]:
         return [stream for stream in self._streams.get((source, target), []) if stream.path == DIRECT]
@@ -173,33 +173,33 @@ class Network:
         for call in list(self.unanswered):
             call.reset_connection()
 
-    def is_cut(self, source: int, target: int, path: Path = DIRECT) -> Cut | None:
+    def find_cut(self, source: int, target: int, path: Path = DIRECT) -> CutMode | None:
         """Return the first obstacle on the way. A dead relay refuses connections, and a paused one is silent."""
         for near, far in pairwise((source, *path)):
             if (how := self._cuts.get((near, far))) is not None:
                 return how
             if (relay := self.find(far)) is None or relay.node_core is None:
-                return Cut.REFUSE
+                return CutMode.REFUSE
             if relay.is_paused:
-                return Cut.DROP
+                return CutMode.DROP
         return self._cuts.get((path[-1] if path else source, target))
 
     @property
-    def cuts(self) -> dict[tuple[int, int], Cut]:
+    def cuts(self) -> dict[tuple[int, int], CutMode]:
         return dict(sorted(self._cuts.items()))
 
-    def reset_all(self) -> None:
+    def reset_all_streams(self) -> None:
         for _, streams in sorted(self._streams.items()):
             for stream in list(streams):
                 self.end(stream)
 
-    def _keepalive(self, stream: Stream, how: Cut) -> None:
-        if self.is_cut(*stream.link, stream.path) is how:
+    def _time_out_if_still_cut(self, stream: Stream, how: CutMode) -> None:
+        if self.find_cut(*stream.link, stream.path) is how:
             self._time_out(stream)
 
     def _time_out(self, stream: Stream) -> None:
         stream.has_timed_out = True
-        self._end(stream)
+        self._close_stream(stream)
 
     def on_process_died(self, process: NodeProcess, silently: bool) -> None:
         """Handle the death of `process`, which breaks its connections.
@@ -209,7 +209,7 @@ class Network:
         for (source, target), streams in sorted(self._streams.items()):
             for stream in list(streams):
                 if target == process.number and (silently or (source, target) in self._cuts):
-                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._end, stream)
+                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._close_stream, stream)
                 elif target == process.number:
                     self.end(stream)
                 elif source == process.number:
@@ -220,9 +220,9 @@ class Network:
         for (_, target), streams in sorted(self._streams.items()):
             for stream in streams:
                 if target == process.number:
-                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._still_stopped, stream)
+                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out_if_still_paused, stream)
 
-    def _still_stopped(self, stream: Stream) -> None:
+    def _time_out_if_still_paused(self, stream: Stream) -> None:
         if stream.target.is_paused and stream.target.is_alive:
             self._time_out(stream)
 
@@ -240,11 +240,11 @@ class Network:
         self.after_latency(self._on_dial_arrived, dialer, attempt)
 
     def _on_dial_arrived(self, dialer: Dialer, attempt: int) -> None:
-        how = self.is_cut(dialer.source.number, dialer.node, dialer.path)
+        how = self.find_cut(dialer.source.number, dialer.node, dialer.path)
         if how in SILENT:
             return  # the dialer times out
         process = self.find(dialer.node)
-        if how is Cut.REFUSE or process is None or not process.listens_at(dialer.port):
+        if how is CutMode.REFUSE or process is None or not process.listens_at(dialer.port):
             self.after_latency(dialer.source.post, dialer.on_refused, attempt)
         else:
             process.post(self._handle_hello, dialer, attempt, process)
@@ -258,7 +258,7 @@ class Network:
             self.after_latency(dialer.source.post, dialer.on_refused, attempt)
 
     def _on_dial_answered(self, dialer: Dialer, attempt: int, stream: Stream) -> None:
-        if not self.is_cut(*stream.link, stream.path) and stream.target.is_alive:
+        if not self.find_cut(*stream.link, stream.path) and stream.target.is_alive:
             dialer.source.post(dialer.on_accepted, attempt, stream)
 
     def on_stream_opened(self, stream: Stream) -> None:
@@ -266,45 +266,45 @@ class Network:
         if not stream.target.is_alive:
             self.end(stream)
         elif stream.target.is_paused:
-            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._still_stopped, stream)
-        elif (how := self.is_cut(*stream.link, stream.path)) is not None:
-            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
-        self.send_offer(stream)
+            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out_if_still_paused, stream)
+        elif (how := self.find_cut(*stream.link, stream.path)) is not None:
+            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out_if_still_cut, stream, how)
+        self.send_relay_offer(stream)
 
-    def announce(self, process: NodeProcess) -> None:
+    def announce_relay_offer(self, process: NodeProcess) -> None:
         """Send the new offer of `process` on all streams that it has accepted."""
         for _, streams in sorted(self._streams.items()):
             for stream in streams:
                 if stream.target is process:
-                    self.send_offer(stream)
+                    self.send_relay_offer(stream)
 
-    def send_offer(self, stream: Stream) -> None:
+    def send_relay_offer(self, stream: Stream) -> None:
         if self.has_relays:
-            self.after_latency(self._offer_arrived, stream)
+            self.after_latency(self._on_relay_offer_arrived, stream)
 
-    def _offer_arrived(self, stream: Stream) -> None:
+    def _on_relay_offer_arrived(self, stream: Stream) -> None:
         """Deliver the newest offer, so that offers keep their order."""
-        if stream.target.links is not None and not self.is_cut(*stream.link, stream.path):
-            stream.dialer.source.post(stream.dialer.take_offer, stream, stream.target.links.offer)
+        if stream.target.links is not None and not self.find_cut(*stream.link, stream.path):
+            stream.dialer.source.post(stream.dialer.on_relay_offer, stream, stream.target.links.offer)
 
     def end(self, stream: Stream) -> None:
         """Break the connection. Its dialer notices after a one-way latency."""
-        self.after_latency(self._end, stream)
+        self.after_latency(self._close_stream, stream)
 
-    def _end(self, stream: Stream) -> None:
+    def _close_stream(self, stream: Stream) -> None:
         if stream.is_open:
             stream.is_open = False
             streams = self._streams.get(stream.link, [])
             if stream in streams:
                 streams.remove(stream)
             if stream.held:
-                self._limbo.setdefault(stream.link, []).append(stream)
+                self._ended_streams_with_frames.setdefault(stream.link, []).append(stream)
             stream.dialer.source.post(stream.dialer.on_stream_ended, stream)
 
     def send(self, stream: Stream, frame: Frame) -> None:
         self._cluster.checker.on_send(stream.dialer.source, frame)
-        if self.conditions.is_unruly:
-            self._send_unruly(stream, frame)
+        if self.conditions.has_peer_message_faults:
+            self._send_with_faults(stream, frame)
         else:
             self._send(stream, frame)
 
@@ -313,7 +313,7 @@ class Network:
         stream.last_arrival = arrival
         self._agenda.after(arrival - self._agenda.now, self._on_frame_arrived, stream, frame)
 
-    def _send_unruly(self, stream: Stream, frame: Frame) -> None:
+    def _send_with_faults(self, stream: Stream, frame: Frame) -> None:
         rng = self._rng
         conditions = self.conditions
         parts = [frame]
@@ -322,7 +322,7 @@ class Network:
             parts += [Frame(messages=(message,)) for message in frame.messages]
         for part in parts:
             if rng.random() < conditions.stale:
-                self._agenda.after(rng.randint(1_000, conditions.stale_micros), self._arrived_late, stream, part)
+                self._agenda.after(rng.randint(1_000, conditions.stale_micros), self._deliver_stale_frame, stream, part)
             if rng.random() < conditions.lost:
                 continue
             if rng.random() < conditions.doubled:
@@ -335,22 +335,22 @@ class Network:
     def _on_frame_arrived(self, stream: Stream, frame: Frame) -> None:
         if stream.is_broken:
             return
-        how = self.is_cut(*stream.link, stream.path)
+        how = self.find_cut(*stream.link, stream.path)
         if how is not None and stream.path != DIRECT:
             stream.is_broken = True
-            if how is Cut.REFUSE:
+            if how is CutMode.REFUSE:
                 self.end(stream)
             else:
                 self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out, stream)
-        elif how is Cut.HOLD or stream.held:
+        elif how is CutMode.HOLD or stream.held:
             stream.held.append(frame)
         elif how is None and stream.target.is_current_connection(stream):
             self._deliver(stream, frame)
         elif how is None and stream is stream.dialer.stream:
             self.end(stream)  # A late hello has replaced it, and the listener says so.
 
-    def _arrived_late(self, stream: Stream, frame: Frame) -> None:
-        if not self.is_cut(*stream.link, stream.path):
+    def _deliver_stale_frame(self, stream: Stream, frame: Frame) -> None:
+        if not self.find_cut(*stream.link, stream.path):
             self._deliver(stream, frame)
 
     def _deliver(self, stream: Stream, frame: Frame) -> None:
@@ -360,14 +360,14 @@ class Network:
             frame = self._cluster.trace_arrival(stream.dialer.source, target, stream.dialer.channel, frame)
             target.post(target.core.gate.on_frame, stream.dialer.source.info, frame)
 
-    def probe(self, dialer: Dialer) -> None:
+    def probe_peer_liveness(self, dialer: Dialer) -> None:
         """Check whether the peer's process is gone. Only a refused connection proves it; see
         ``transport.liveness_probe``."""
         self._agenda.after(2 * self.delay(), self._answer_probe, dialer)
 
     def _answer_probe(self, dialer: Dialer) -> None:
         how = self._cuts.get((dialer.source.number, dialer.node))
-        gone = how is Cut.REFUSE or (how is None and self.find(dialer.node) is None)
+        gone = how is CutMode.REFUSE or (how is None and self.find(dialer.node) is None)
         dialer.source.post(dialer.on_probe_result, gone)
 
     # -- calls -------------------------------------------------------------------------------------------------------
@@ -408,7 +408,7 @@ class Call:
         self._node = node
         self._serve = serve
         self._timeout_s = timeout_s
-        self._answer: asyncio.Future[bytes] = source.loop.create_future()
+        self._response_future: asyncio.Future[bytes] = source.loop.create_future()
         self._task: asyncio.Task[None] | None = None
         self._target: NodeProcess | None = None
         self._deadline_timer: Handle | None = None
@@ -416,81 +416,83 @@ class Call:
 
     async def run(self) -> bytes:
         loop = self._source.loop
-        timer = loop.call_later(self._timeout_s, self._end, grpc_status.decode("DEADLINE_EXCEEDED", "no answer", ()))
-        cut = self._network.is_cut(*self._link)
+        timer = loop.call_later(
+            self._timeout_s, self._complete, grpc_status.decode("DEADLINE_EXCEEDED", "no answer", ())
+        )
+        cut = self._network.find_cut(*self._link)
         if cut in SILENT and self._rng.random() < 0.5:
             # The connection is known to be dead already.
             delay = min(CONNECT_MICROS, int(self._timeout_s * 900_000))
-            self._agenda.after(delay, self._source.post, self._end, self._no_connection_error())
-        elif not self._is_lost() and cut not in SILENT:
-            self._network.after_latency(self._arrive)
+            self._agenda.after(delay, self._source.post, self._complete, self._no_connection_error())
+        elif not self._should_lose_message() and cut not in SILENT:
+            self._network.after_latency(self._on_request_arrived)
         else:
             self.lose_message()
         if self._network.has_relays and self._network.find(self._source.number) is self._source:
             self._schedule_ping()
         try:
-            return await self._answer
+            return await self._response_future
         finally:
             timer.cancel()
             self._network.unanswered.pop(self, None)
             if self._task is not None and not self._task.done():
                 # The stream is reset, and the other side's handler cancelled.
-                self._network.after_latency(self._cancel)
+                self._network.after_latency(self._cancel_handler)
 
     def _schedule_ping(self) -> None:
-        self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._ping)
+        self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._fail_if_connection_dead)
 
-    def _ping(self) -> None:
+    def _fail_if_connection_dead(self) -> None:
         """Fail a node's call whose connection is dead. Runs without relays are harsher, and wait for its deadline."""
-        if self._answer.done() or not self._source.is_alive:
+        if self._response_future.done() or not self._source.is_alive:
             return
-        if self in self._network.unanswered or self._network.is_cut(*self._link):
-            self._source.post(self._end, grpc_status.decode("UNAVAILABLE", "a ping was not answered", ()))
+        if self in self._network.unanswered or self._network.find_cut(*self._link):
+            self._source.post(self._complete, grpc_status.decode("UNAVAILABLE", "a ping was not answered", ()))
         else:
             self._schedule_ping()
 
-    def _is_lost(self) -> bool:
+    def _should_lose_message(self) -> bool:
         return self._rng.random() < self._network.conditions.call_loss
 
     def lose_message(self) -> None:
         """Lose the request or its response. The caller notices only at its deadline, or when all links are healed."""
-        if not self._answer.done():
+        if not self._response_future.done():
             self._network.unanswered[self] = None
 
-    def _end(self, result: bytes | RaftmqError) -> None:
+    def _complete(self, result: bytes | RaftmqError) -> None:
         """Complete the call with a response or an error. Only the first result counts."""
-        if self._answer.done():
+        if self._response_future.done():
             return
         if isinstance(result, RaftmqError):
-            self._answer.set_exception(result)
+            self._response_future.set_exception(result)
         else:
-            self._answer.set_result(result)
+            self._response_future.set_result(result)
 
     def _no_connection_error(self) -> RaftmqError:
         return Unavailable(f"no connection to node {self._node}", outcome=Outcome.NOT_APPLIED)
 
-    def _arrive(self) -> None:
-        cut = self._network.is_cut(*self._link)
+    def _on_request_arrived(self) -> None:
+        cut = self._network.find_cut(*self._link)
         process = self._network.find(self._node)
         if cut in SILENT:
             self.lose_message()
-        elif cut is Cut.REFUSE or process is None:
-            self._network.after_latency(self._source.post, self._end, self._no_connection_error())
+        elif cut is CutMode.REFUSE or process is None:
+            self._network.after_latency(self._source.post, self._complete, self._no_connection_error())
         else:
             self._network.delivered += 1
             self._target = process
             process.calls[self] = None
-            process.post(self._start, process)
+            process.post(self._start_handler, process)
 
-    def _start(self, target: NodeProcess) -> None:
-        self._task = target.loop.create_task(self._work(target))
-        self._deadline_timer = target.loop.call_later(self._timeout_s, self._cancel)
+    def _start_handler(self, target: NodeProcess) -> None:
+        self._task = target.loop.create_task(self._run_handler(target))
+        self._deadline_timer = target.loop.call_later(self._timeout_s, self._cancel_handler)
 
-    def _cancel(self) -> None:
+    def _cancel_handler(self) -> None:
         if self._target is not None and self._task is not None and self._target.is_alive:
             self._target.loop.call_soon(self._task.cancel)
 
-    async def _work(self, target: NodeProcess) -> None:
+    async def _run_handler(self, target: NodeProcess) -> None:
         try:
             data = await self._serve(target)
         except RaftmqError as error:
@@ -507,15 +509,15 @@ class Call:
                 self._deadline_timer.cancel()
 
     def _reply(self, result: bytes | RaftmqError) -> None:
-        if self._is_lost():
+        if self._should_lose_message():
             self.lose_message()
         else:
-            self._network.after_latency(self._return_result, result)
+            self._network.after_latency(self._on_response_arrived, result)
 
-    def _return_result(self, result: bytes | RaftmqError) -> None:
-        if self._network.is_cut(*self._link) is None:
+    def _on_response_arrived(self, result: bytes | RaftmqError) -> None:
+        if self._network.find_cut(*self._link) is None:
             self._network.delivered += 1
-            self._source.post(self._end, result)
+            self._source.post(self._complete, result)
         else:
             self.lose_message()
 
@@ -523,8 +525,8 @@ class Call:
         """Reset the call's connection, because the serving process died or the network was healed after losing the
         call.
         """
-        if self._network.is_cut(*self._link) is None:
+        if self._network.find_cut(*self._link) is None:
             reset = grpc_status.decode("UNAVAILABLE", "the connection was reset", ())
-            self._network.after_latency(self._source.post, self._end, reset)
+            self._network.after_latency(self._source.post, self._complete, reset)
         else:
             self.lose_message()

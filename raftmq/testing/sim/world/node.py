@@ -18,7 +18,7 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.config import NodeConfig
-from raftmq.core.metadata.nodes import was_removed
+from raftmq.core.metadata.nodes import node_removed_error
 from raftmq.core.raft.membership import majority, voter_sets
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.transaction import Transaction
@@ -28,8 +28,8 @@ from raftmq.node import peers
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.broker.dispatch.streaming_rpc import Send
-from raftmq.node.broker.security.quotas import Allowance
-from raftmq.node.controller.cluster_bootstrap import empty_identify_response, join, known_formation
+from raftmq.node.broker.security.quotas import StreamAllowance
+from raftmq.node.controller.cluster_bootstrap import empty_identify_response, join, stored_cluster_identity
 from raftmq.node.controller.disk_rollback_detection import HistoryLost, prepare_rejoin, rollback_reason
 from raftmq.node.io_interfaces import Channel, PeerInfo, ReplicaRow, StorageError
 from raftmq.node.net.interceptor import CallCounts
@@ -47,7 +47,7 @@ from raftmq.testing.sim.world.network import Stream
 from raftmq.testing.sim.world.object_store import SimObjectStore
 from raftmq.testing.sim.world.peer_connections import Links
 from raftmq.testing.sim.world.process import Process, SimClock
-from raftmq.testing.sim.world.segment_mover import SimMover
+from raftmq.testing.sim.world.segment_mover import SimCheckpointThread
 from raftmq.testing.sim.world.sockets import SimSocket
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class ObservedCore(NodeCore):
         self.client_flow = Flow(self.scheduler, "simulated", "grpc")
         """The flow of all simulated gRPC calls, which have no connections."""
         tell = self.transactions._start_sending_markers
-        self.end_part = self._ends._end
+        self.end_part = self._ends._apply_marker
 
         def observe_end(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
             self.told(message)
@@ -91,12 +91,12 @@ class ObservedCore(NodeCore):
             return tell(at, name, transaction)
 
         self.transactions._start_sending_markers = observe_decision  # type: ignore[method-assign]
-        self._ends._end = observe_end  # type: ignore[method-assign]
+        self._ends._apply_marker = observe_end  # type: ignore[method-assign]
 
     def _build_events(self, config: NodeConfig, links: peers.Links) -> NodeEvents:
         return _ObservedEvents(self, config, links)
 
-    def keep_everything(self) -> None:
+    def disable_log_cleanup(self) -> None:
         """Turn off retention and log compaction on this node, whatever the current or future topic settings are."""
         maintenance = self.maintenance
         maintenance.apply_settings({}, {})
@@ -152,12 +152,12 @@ class SimNode:
         """How often the disk has lost synced data."""
         self.is_put_back = False
         """Whether the disk was rolled back to an older copy, and the node has not detected that yet."""
-        self._has_started_since = True
+        self._has_booted_since_data_loss = True
         """Whether the node has started since its disk last lost data."""
         self._may_be_damaged = False
         """Whether a log may have damage that the node has not found yet."""
-        self._next_check = 0
-        self._held: set[GroupId] = set()
+        self._next_damage_check_at = 0
+        self._groups_at_data_loss: set[GroupId] = set()
         """The groups that had replicas on the disk when it lost data."""
         self.processes: list[NodeProcess] = []
         """All processes that ever ran here, kept so that the garbage collector ends none of their coroutines."""
@@ -168,11 +168,11 @@ class SimNode:
         assert self.process is None, f"node {self.number} runs already"
         if self.processes:
             self.store = self.store.reopen()
-        self._has_started_since = True
+        self._has_booted_since_data_loss = True
         segments = self._cluster.plan.segments
         self.logs = SegmentedStore(self.store, self.store.disk.files, None if segments is None else segments.sizes)
-        with self.store.intact():
-            self.durable.reread(self.logs)
+        with self.store.bypassing_faults():
+            self.durable.reset_from_store(self.logs)
         self.logs.reader.forget()
         self.process = NodeProcess(self, self._cluster, Random(self._rng.getrandbits(64)))
         self.processes.append(self.process)
@@ -197,7 +197,7 @@ class SimNode:
         for socket in process.sockets:
             socket.on_process_died()
 
-    def lose_tail(self, batches: int) -> bool:
+    def lose_synced_writes(self, batches: int) -> bool:
         """Cut the power, and make the disk lose at least `batches` synced write batches, or more if the node could not
         detect so small a loss.
 
@@ -206,23 +206,23 @@ class SimNode:
         lost = max(batches, self.store.batches_after_checkpoint + 1)
         if lost > self.store.max_losable_batches:
             return False
-        self._lose(self.durable.rows, silently=True)
+        self._kill_and_record_data_loss(self.durable.rows, silently=True)
         self.store.crash(lose_synced=lost)
         return True
 
     def put_back(self, copy: Disk) -> None:
         """Kill the process and replace the disk with an older copy."""
-        self._lose(self.durable.rows)
+        self._kill_and_record_data_loss(self.durable.rows)
         self.store.put_back(copy)
         self.is_put_back = True
 
-    def rot(self, replica: int, entry: int) -> bool:
+    def kill_and_corrupt_entry(self, replica: int, entry: int) -> bool:
         """Kill the process and make one entry of one replica unreadable.
 
         Both numbers wrap around. Returns False if there is no replica that its group can do without.
         """
         me = ReplicaId(NodeId(self.number), self.store.identity.store_id)
-        rows = [row for _, row in sorted(self.durable.rows.items()) if _can_spare(row, me)]
+        rows = [row for _, row in sorted(self.durable.rows.items()) if _has_majority_without(row, me)]
         rows = [row for row in rows if self.durable.last.get(row.generation, 0) >= row.raft_start]
         if not rows:
             return False
@@ -232,7 +232,7 @@ class SimNode:
             return False
         content = self.peek(row.generation, LogIndex(index)).row
         segments = self.logs.catalog.get(row.generation)
-        self._lose((row.group,))
+        self._kill_and_record_data_loss((row.group,))
         self.store.kill()
         if segments and index < segments[-1].next_index:
             self.store.disk.files.damage(f"{row.generation}-", content, entry)
@@ -242,27 +242,27 @@ class SimNode:
 
     def peek(self, generation: Generation, index: LogIndex) -> LogEntry:
         """Return the entry at `index` as it was written, bypassing all injected faults. Raises StorageError."""
-        with self.store.intact():
+        with self.store.bypassing_faults():
             return self.logs.read_entries(generation, index, index, 0)[0]
 
     def read_as_stored(self, generation: Generation, first: LogIndex, last: LogIndex) -> None:
         """Read entries as the disk has them now. Raises StorageError if any of them is damaged."""
         self.logs.reader.forget()  # It caches the indexes of files.
-        with self.store.intact(with_damage=True):
+        with self.store.bypassing_faults(with_damage=True):
             while first <= last:
                 first = LogIndex(self.logs.read_entries(generation, first, last, 1 << 30)[-1].index + 1)
 
-    def was_damaged(self) -> None:
+    def mark_damaged(self) -> None:
         """Record that a log has damage that the node may not have found yet."""
         self._may_be_damaged = True
         self.losses += 1
 
-    def _lose(self, groups: Iterable[GroupId], *, silently: bool = False) -> None:
+    def _kill_and_record_data_loss(self, groups: Iterable[GroupId], *, silently: bool = False) -> None:
         """Kill the process, and record that the disk loses data of the Raft groups `groups`."""
-        self._held.update(groups)
+        self._groups_at_data_loss.update(groups)
         self.kill(silently=silently)
-        self._has_started_since = False
-        self.was_damaged()
+        self._has_booted_since_data_loss = False
+        self.mark_damaged()
 
     @property
     def node_core(self) -> ObservedCore | None:
@@ -275,35 +275,42 @@ class SimNode:
         return self.process.core
 
     @property
-    def has_ever_lost(self) -> bool:
+    def has_ever_lost_data(self) -> bool:
         """Whether the disk has ever lost synced data or been replaced."""
         return self.losses > 0 or self.disks > 1
 
     @property
-    def is_missed(self) -> bool:
+    def has_unrecovered_replica(self) -> bool:
         """Whether a replica is still missing or recovering after the disk lost synced data."""
         rows = self.durable.rows
         node_core = self.node_core
-        if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
+        if not self._has_booted_since_data_loss or any(
+            group not in rows or rows[group].suspect for group in self._groups_at_data_loss
+        ):
             return True
         if self.has_damage:
             return True
         # A replica that has just become suspect may not have written that yet, and the disk may hang.
         running = {} if node_core is None else node_core.replicas.groups
-        return any(group in running and running[group].row.suspect for group in self._held)
+        return any(group in running and running[group].row.suspect for group in self._groups_at_data_loss)
 
     @property
     def has_damage(self) -> bool:
         """Whether a log may have unreadable entries, found or not."""
         now = self._cluster.agenda.now
-        if self._may_be_damaged and self.process is not None and not self.store.has_failed and now >= self._next_check:
+        if (
+            self._may_be_damaged
+            and self.process is not None
+            and not self.store.has_failed
+            and now >= self._next_damage_check_at
+        ):
             self._may_be_damaged = not all(map(self._is_readable, self.store.replicas()))
-            self._next_check = now + 250_000  # Reading all logs takes long.
+            self._next_damage_check_at = now + 250_000  # Reading all logs takes long.
         return self._may_be_damaged
 
     def _is_readable(self, row: ReplicaRow) -> bool:
         try:
-            with self.store.intact():
+            with self.store.bypassing_faults():
                 last = deque(self.logs.scan_headers(row.generation, row.raft_start), maxlen=1)
             self.read_as_stored(row.generation, row.raft_start, last[0].index if last else LogIndex(0))
         except StorageError:
@@ -311,7 +318,7 @@ class SimNode:
         return True
 
     @property
-    def has_read_damage(self) -> bool:
+    def has_hit_read_fault(self) -> bool:
         """Whether a read on this disk has met an injected fault."""
         return bool(self.store.corrupted or self.store.disk.files.failed_reads)
 
@@ -343,7 +350,7 @@ class SimNode:
         return "\n".join(lines)
 
 
-def _can_spare(row: ReplicaRow, me: ReplicaId) -> bool:
+def _has_majority_without(row: ReplicaRow, me: ReplicaId) -> bool:
     """Return whether the other voters of a replica's Raft group are a majority."""
     return all(len(voters - {me}) >= majority(len(voters)) for voters in voter_sets(row.memberships[-1][1]))
 
@@ -368,13 +375,13 @@ class NodeProcess(Process):
         """The front ends that accept connections, by port."""
         self.sockets: list[SimSocket] = []
         self._streams: dict[tuple[int, Channel], Stream] = {}
-        self._boots: dict[ReplicaId, BootCount] = {}
+        self._newest_peer_boots: dict[ReplicaId, BootCount] = {}
         self._network = cluster.network
         self._cluster = cluster
-        self._me = ReplicaId(NodeId(node.number), identity.store_id)
+        self._replica_id = ReplicaId(NodeId(node.number), identity.store_id)
         # A rolled-back disk reuses boot counts, so the name alone may be that of an earlier process.
-        self._secrets = Random(f"secrets of {self.name}, process {len(node.processes)}")
-        self._seed = known_formation(node.store, node.config.cluster.cluster)
+        self._entropy_rng = Random(f"secrets of {self.name}, process {len(node.processes)}")
+        self._cluster_formation = stored_cluster_identity(node.store, node.config.cluster.cluster)
 
     @property
     def object_store(self) -> SimObjectStore:
@@ -402,13 +409,13 @@ class NodeProcess(Process):
     async def _main(self) -> None:
         config = self.node.config
         store = self.node.logs
-        formation = self._seed
+        formation = self._cluster_formation
         if formation is None:
-            formation = await join(config, self._me, store, self.identify, self._note_waiting)
-            self._seed = formation
+            formation = await join(config, self._replica_id, store, self.identify, self._set_waiting_reason)
+            self._cluster_formation = formation
         if rollback_reason(store) is not None:
             self.has_lost_history = True
-            await prepare_rejoin(config, formation, self._me, store, self.identify, self._note_waiting)
+            await prepare_rejoin(config, formation, self._replica_id, store, self.identify, self._set_waiting_reason)
             self.node.is_put_back = False
             raise HistoryLost
         self.driver = SimDriver(self, Random(self.rng.getrandbits(64)))
@@ -423,7 +430,7 @@ class NodeProcess(Process):
             rearm=self.driver.rearm,
             clock=self.clock,
             rng=Random(self.rng.getrandbits(64)),
-            entropy=self._secrets.randbytes,
+            entropy=self._entropy_rng.randbytes,
             object_store=self.object_store,
             compute=_compute_at_once,
             scheduler=Scheduler(partial(next, count(0.0, BUDGET_S / STEPS_PER_PASS))),
@@ -435,7 +442,9 @@ class NodeProcess(Process):
         node_core.start()
         self.driver.start(node_core.replicas)
         if (segments := self._cluster.plan.segments) is not None:
-            SimMover(self, segments, Random(f"mover of {self.name} {store.identity}"), self._cluster.checker.states)
+            SimCheckpointThread(
+                self, segments, Random(f"mover of {self.name} {store.identity}"), self._cluster.checker.states
+            )
         if self._cluster.plan.front_ends:
             await asyncio.gather(node_core.run_background_tasks(), self._serve_front_ends(node_core, links))
         else:
@@ -445,16 +454,16 @@ class NodeProcess(Process):
         front_ends = FrontEnds(
             self.node.config, node_core, CallCounts(), is_reachable=links.is_reachable, connections_max=CONNECTIONS_MAX
         )
-        for front_end in front_ends.by_port.values():
+        for front_end in front_ends.by_default_port.values():
             front_end.start()
             await front_end.load()
-        self.listeners = front_ends.by_port
+        self.listeners = front_ends.by_default_port
         await front_ends.run()
 
     def storage_failed(self, error: BaseException) -> None:
         self._cluster.on_disk_failure(self, error)
 
-    def _note_waiting(self, reason: str) -> None:
+    def _set_waiting_reason(self, reason: str) -> None:
         self.waiting_for = reason
 
     def after_turn(self) -> None:
@@ -475,11 +484,11 @@ class NodeProcess(Process):
         if self.core.gate.has_removed(peer.node):
             return False
         replica = ReplicaId(peer.node, peer.store)
-        newest = self._boots.get(replica, 0)
+        newest = self._newest_peer_boots.get(replica, 0)
         if peer.boot < newest:
             return False
         if peer.boot > newest:
-            self._boots[replica] = peer.boot
+            self._newest_peer_boots[replica] = peer.boot
             for channel in Channel:
                 self._streams.pop((peer.node, channel), None)
         self._streams[peer.node, stream.dialer.channel] = stream
@@ -498,12 +507,12 @@ class NodeProcess(Process):
         if self.node_core is None:
             raise NotReady("this node is still starting")
         if self.node_core.gate.has_removed(NodeId(caller)):
-            raise was_removed(NodeId(caller))
+            raise node_removed_error(NodeId(caller))
         return self.node_core
 
     async def serve_client(self, method: str, request: bytes, remaining_ms: float) -> bytes:
         """Serve a request as the client listener does. Raises RaftmqError if it fails."""
-        calls = self._client_calls()
+        calls = self._require_client_dispatcher()
         work_class = work_class_of(rpc_methods.BY_PATH.get(method, rpc_methods.PRODUCE))
         return await self.core.client_flow.run(calls.serve(method, request, remaining_ms, ANONYMOUS), work_class)
 
@@ -522,12 +531,12 @@ class NodeProcess(Process):
 
     async def serve_bidirectional_stream(self, method: str, requests: AsyncIterator[bytes], send: Send) -> None:
         """Serve a client's stream until it ends, and pass each response to `send`. Raises RaftmqError."""
-        calls = self._client_calls()
-        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", calls.streams[method].method)
+        calls = self._require_client_dispatcher()
+        allowance = StreamAllowance(calls.quotas, self.core.local_partitions.budget, "", calls.streams[method].method)
         serving = calls.serve_stream(method, requests, send, allowance, ANONYMOUS)
         await self.core.client_flow.run(serving, work_class_of(calls.streams[method].method))
 
-    def _client_calls(self) -> CallDispatcher:
+    def _require_client_dispatcher(self) -> CallDispatcher:
         if self.node_core is None:
             raise grpc_status.decode("UNAVAILABLE", "the node is not listening yet", ())
         return self.node_core.dispatcher
@@ -556,11 +565,11 @@ class NodeProcess(Process):
         return peer_port == self.node.config.entry.peer_port
 
     def answer_identify(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
-        if self._seed is None:
-            return empty_identify_response(self._me, self.node.config.cluster.seed_digest)
+        if self._cluster_formation is None:
+            return empty_identify_response(self._replica_id, self.node.config.cluster.seed_digest)
         if self.node_core is not None:
             return self.node_core.gate.identify(request)
-        return self._seed.identify_response(self._me, lost_history=self.has_lost_history)
+        return self._cluster_formation.identify_response(self._replica_id, lost_history=self.has_lost_history)
 
 
 PEER_PORT = 20_000

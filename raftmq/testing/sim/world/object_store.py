@@ -48,7 +48,7 @@ class SimObjectStore:
         self.requests = Counter[str]()
         """The number of requests by method, including failed ones."""
         self._rng = rng
-        self._listed: dict[str, int] = {}
+        self._last_listing: dict[str, int] = {}
 
     async def put(self, key: str, data: bytes) -> None:
         await self._request("put", check_key(key))
@@ -68,8 +68,8 @@ class SimObjectStore:
         folder = f"{check_key(prefix.removesuffix('/'))}/" if prefix else ""
         await self._request("list", prefix)
         if not self._should_inject(self.faults.stale_listings):
-            self._listed = {key: len(data) for key, data in self.objects.items()}
-        listed = sorted(self._listed.items())
+            self._last_listing = {key: len(data) for key, data in self.objects.items()}
+        listed = sorted(self._last_listing.items())
         return tuple(ObjectInfo(key, size) for key, size in listed if key.startswith(folder) and key > after)
 
     async def copy(self, source: str, target: str) -> None:

@@ -33,7 +33,7 @@ def random_between(rng: Random, bounds: tuple[int, int]) -> int:
     return first + int(rng.random() * (last - first + 1))
 
 
-class Agenda:
+class EventQueue:
     """The event queue of the simulation. Times are microseconds of virtual time."""
 
     def __init__(self) -> None:
@@ -61,39 +61,39 @@ class Agenda:
 class SimClock:
     """The monotonic and wall clocks of one machine. They keep running while its process is paused or dead."""
 
-    def __init__(self, agenda: Agenda, offset_micros: int) -> None:
+    def __init__(self, agenda: EventQueue, offset_micros: int) -> None:
         self._agenda = agenda
         self._began = agenda.now
-        self._base = offset_micros
-        self._rate = 1000
-        self._wall_ms = WALL_START_MS - offset_micros // 1000
+        self._base_micros = offset_micros
+        self._rate_per_mille = 1000
+        self._wall_offset_ms = WALL_START_MS - offset_micros // 1000
 
     def micros(self) -> int:
         """Return the monotonic time in microseconds."""
-        return self._base + (self._agenda.now - self._began) * self._rate // 1000
+        return self._base_micros + (self._agenda.now - self._began) * self._rate_per_mille // 1000
 
     def until(self, micros: int) -> int:
         """Return the microseconds of virtual time until this clock shows `micros`."""
-        return max(0, -((self.micros() - micros) * 1000 // self._rate))
+        return max(0, -((self.micros() - micros) * 1000 // self._rate_per_mille))
 
     def set_rate(self, per_mille: int) -> None:
         """Set the speed of this clock, in thousandths of the normal speed."""
-        self._base, self._began = self.micros(), self._agenda.now
-        self._rate = per_mille
+        self._base_micros, self._began = self.micros(), self._agenda.now
+        self._rate_per_mille = per_mille
 
     def jump(self, micros: int) -> None:
         """Advance this machine's time without advancing that of the others."""
-        self._base += micros
+        self._base_micros += micros
 
     def jump_wall(self, delta_ms: int) -> None:
         """Change the wall clock, as an operator or a time server would."""
-        self._wall_ms += delta_ms
+        self._wall_offset_ms += delta_ms
 
     def tick(self) -> Tick:
         return Tick(self.micros() // 1000)
 
     def wall_ms(self) -> int:
-        return self._wall_ms + self.micros() // 1000
+        return self._wall_offset_ms + self.micros() // 1000
 
 
 class Process:
@@ -105,7 +105,7 @@ class Process:
     number = 0
     """The number that identifies the process on the network."""
 
-    def __init__(self, agenda: Agenda, name: str, clock: SimClock, rng: Random) -> None:
+    def __init__(self, agenda: EventQueue, name: str, clock: SimClock, rng: Random) -> None:
         self.agenda = agenda
         self.name = name
         self.clock = clock
@@ -115,11 +115,11 @@ class Process:
         self.loop = SimLoop(name, clock.micros, self._schedule_turn)  # type: ignore[abstract]  # it has no sockets
         self.turn_micros = TURN_MICROS
         """The range of the wait for a CPU. On a busy machine, timers are late too."""
-        self._turn_due = False
-        self._timer_at: int | None = None
-        self._armed_for: int | None = None
-        """The deadline of the timer that ``_timer_at`` refers to, by the process's own clock."""
-        self._later: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
+        self._is_turn_scheduled = False
+        self._timer_virtual_time: int | None = None
+        self._timer_local_deadline: int | None = None
+        """The deadline of the timer that ``_timer_virtual_time`` refers to, by the process's own clock."""
+        self._calls_deferred_by_pause: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
 
     # -- life --------------------------------------------------------------------------------------------------------
 
@@ -136,9 +136,9 @@ class Process:
         if not self.is_paused or not self.is_alive:
             return
         self.is_paused = False
-        self._armed_for = None
-        waiting = self._later
-        self._later = []
+        self._timer_local_deadline = None
+        waiting = self._calls_deferred_by_pause
+        self._calls_deferred_by_pause = []
         for call, args in waiting:
             call(*args)
         self._schedule_turn()
@@ -152,12 +152,12 @@ class Process:
         """Start a coroutine on this process's event loop, from outside that loop."""
         return self.loop.create_task(work)  # this schedules the task's first step, which requests a turn
 
-    def on_thread(self, call: Callable[..., Any], *args: Any) -> None:
+    def run_as_thread(self, call: Callable[..., Any], *args: Any) -> None:
         """Run `call` as another thread of the process would: now, or on resuming if the process is paused."""
         if not self.is_alive:
             return
         if self.is_paused:
-            self._later.append((call, args))
+            self._calls_deferred_by_pause.append((call, args))
         else:
             call(*args)
 
@@ -167,17 +167,17 @@ class Process:
     # -- the processor -----------------------------------------------------------------------------------------------
 
     def _schedule_turn(self) -> None:
-        if not self._turn_due and self.is_alive and not self.is_paused:
-            self._turn_due = True
+        if not self._is_turn_scheduled and self.is_alive and not self.is_paused:
+            self._is_turn_scheduled = True
             self.agenda.after(random_between(self.rng, self.turn_micros), self._run_turn)
 
     def _run_turn(self) -> None:
-        self._turn_due = False
+        self._is_turn_scheduled = False
         self._run()
 
     def _on_timer(self, at: int) -> None:
-        if self._timer_at == at:
-            self._timer_at = self._armed_for = None
+        if self._timer_virtual_time == at:
+            self._timer_virtual_time = self._timer_local_deadline = None
             if self.turn_micros is TURN_MICROS:
                 self._run()
             else:
@@ -188,19 +188,19 @@ class Process:
             return
         self.loop.run()
         self.after_turn()
-        if self.loop.next_timer() != self._armed_for:
-            self.rearm()
+        if self.loop.next_timer_deadline() != self._timer_local_deadline:
+            self.reschedule_timer()
 
-    def rearm(self) -> None:
+    def reschedule_timer(self) -> None:
         """Schedule an event loop iteration for the next timer. This is needed after the clock's rate changes."""
-        due = self._armed_for = self.loop.next_timer()
+        due = self._timer_local_deadline = self.loop.next_timer_deadline()
         if due is None or not self.is_alive:
             return
         # A turn takes time, so a timer below the clock's resolution must not fire in zero time.
         delay = self.clock.until(due) or 1
         at = self.agenda.now + delay
-        if self._timer_at is None or at < self._timer_at:
-            self._timer_at = at
+        if self._timer_virtual_time is None or at < self._timer_virtual_time:
+            self._timer_virtual_time = at
             self.agenda.after(delay, self._on_timer, at)
 
 
@@ -215,7 +215,7 @@ class Trace:
         self._hash = blake2b(digest_size=8)
         self._lines: deque[tuple[int, str, str]] = deque(maxlen=None if everything else KEPT)
 
-    def note(self, micros: int, who: str, what: str) -> None:
+    def record_event(self, micros: int, who: str, what: str) -> None:
         """Record that `who` did `what` at this virtual time, in microseconds."""
         self._hash.update(f"{micros} {who} {what}\n".encode())
         self._lines.append((micros, who, what))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.segments.appender import FileStep
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.world.process import random_between
@@ -42,7 +42,7 @@ class SegmentPlan:
         scrubber.retry_s = 0.2
 
 
-def draw_segments(rng: Random) -> SegmentPlan | None:
+def draw_segment_plan(rng: Random) -> SegmentPlan | None:
     """Give most runs segment files that are small enough to fill, seal and remove many of them."""
     if rng.random() < 0.15:
         return None
@@ -62,7 +62,7 @@ def draw_segments(rng: Random) -> SegmentPlan | None:
     return SegmentPlan(sizes, interval, enabled_after, summary_every, format_version)
 
 
-class SimMover:
+class SimCheckpointThread:
     """The checkpoint thread of one simulated process. Other threads run, and faults strike, between its steps."""
 
     def __init__(self, process: NodeProcess, plan: SegmentPlan, rng: Random, counts: Counter[str]) -> None:
@@ -70,13 +70,13 @@ class SimMover:
         self._plan = plan
         self._rng = rng
         self._counts = counts
-        self._mover = Mover(process.node.logs)
+        self._mover = TailMover(process.node.logs)
         self._steps: Iterator[FileStep] | None = None
         self._mover.examine_all()
-        self._after(rng.randint(1, plan.interval))
+        self._schedule_step(rng.randint(1, plan.interval))
 
-    def _after(self, delay: int) -> None:
-        self._process.agenda.after(delay, self._process.on_thread, self._step)
+    def _schedule_step(self, delay: int) -> None:
+        self._process.agenda.after(delay, self._process.run_as_thread, self._step)
 
     def _checkpoint(self) -> Iterator[FileStep]:
         yield from self._mover.remove_garbage()
@@ -87,7 +87,7 @@ class SimMover:
     def _step(self) -> None:
         node = self._process.node
         if node.speed.hung:
-            self._after(self._plan.interval)
+            self._schedule_step(self._plan.interval)
             return
         node.store.disk.files.is_full = node.speed.full
         self._steps = self._steps or self._checkpoint()
@@ -100,10 +100,10 @@ class SimMover:
             return
         if step is None:
             self._steps = None
-            self._after(self._rng.randint(1, self._plan.interval))
+            self._schedule_step(self._rng.randint(1, self._plan.interval))
             return
         self._counts["moves to segment files"] += step is FileStep.MOVED
         self._counts["segment files removed"] += step is FileStep.REMOVED
         assert self._process.driver is not None
         if not self._process.driver.trap("written" if step is FileStep.WRITTEN else "synced"):
-            self._after(random_between(self._rng, node.speed.sync))
+            self._schedule_step(random_between(self._rng, node.speed.sync))

@@ -26,16 +26,16 @@ class SimSocket(asyncio.Transport):
         self._network = network
         self._process = process
         self._protocol = protocol
-        self._other = self
+        self._peer_socket = self
         self._last_arrival = 0
-        self._unread: deque[Callable[[], None]] = deque()
+        self._unread_events: deque[Callable[[], None]] = deque()
         self._is_reading = True
         self._is_closing = False
 
-    def pair(self, other: SimSocket) -> None:
+    def connect_to_peer(self, other: SimSocket) -> None:
         """Connect this socket to `other`, and notify the asyncio protocols of both ends."""
-        self._other = other
-        other._other = self
+        self._peer_socket = other
+        other._peer_socket = self
         for end in (self, other):
             end._process.post(end._protocol.connection_made, end)
 
@@ -44,17 +44,17 @@ class SimSocket(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if not self._is_closing:
             sent = bytes(data)
-            self._send(lambda: self._other._protocol.data_received(sent))
+            self._send(lambda: self._peer_socket._protocol.data_received(sent))
 
     def close(self) -> None:
-        self._end(self._other._eof_received)
+        self._close_and_notify_peer(self._peer_socket._eof_received)
 
     def abort(self) -> None:
-        self._end(self._other._reset_received)
+        self._close_and_notify_peer(self._peer_socket._reset_received)
 
     def on_process_died(self) -> None:
         """Reset the connection, as the kernel does for a process that was killed."""
-        self._send(self._other._reset_received)
+        self._send(self._peer_socket._reset_received)
 
     def is_closing(self) -> bool:
         return self._is_closing
@@ -65,19 +65,19 @@ class SimSocket(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Ignore the limits, because nothing is buffered at this end."""
 
-    def _end(self, notify: Callable[[], None]) -> None:
+    def _close_and_notify_peer(self, notify: Callable[[], None]) -> None:
         if not self._is_closing:
             self._send(notify)
-            self._lose(None)
+            self._report_connection_lost(None)
 
-    def _lose(self, error: Exception | None) -> None:
+    def _report_connection_lost(self, error: Exception | None) -> None:
         self._is_closing = True
         self._process.post(self._protocol.connection_lost, error)
 
     def _send(self, event: Callable[[], None]) -> None:
         agenda = self._process.agenda
-        other = self._other
-        if self._network.is_cut(self._process.number, other._process.number):
+        other = self._peer_socket
+        if self._network.find_cut(self._process.number, other._process.number):
             event = other._reset_received
             self._process.post(self._receive, self._reset_received)
         self._last_arrival = max(self._last_arrival, agenda.now + self._network.delay())
@@ -93,19 +93,19 @@ class SimSocket(asyncio.Transport):
         self._process.post(self._read)
 
     def _receive(self, event: Callable[[], None]) -> None:
-        self._unread.append(event)
+        self._unread_events.append(event)
         self._read()
 
     def _read(self) -> None:
-        while self._unread and self._is_reading and not self._is_closing:
-            self._unread.popleft()()
+        while self._unread_events and self._is_reading and not self._is_closing:
+            self._unread_events.popleft()()
 
     def _eof_received(self) -> None:
         if not self._protocol.eof_received():
             self.close()
 
     def _reset_received(self) -> None:
-        self._lose(ConnectionResetError("the connection was reset"))
+        self._report_connection_lost(ConnectionResetError("the connection was reset"))
 
 
 async def open_connection(
@@ -125,7 +125,7 @@ async def connect(network: Network, client: Process, node: int, port: int, proto
     """
     await asyncio.sleep(2 * network.delay() / 1_000_000)
     server = network.find(node)
-    if server is None or not server.accepts_clients_at(port) or network.is_cut(client.number, node):
+    if server is None or not server.accepts_clients_at(port) or network.find_cut(client.number, node):
         raise ConnectionRefusedError(f"node {node} does not listen at port {port}")
     socket = SimSocket(network, client, protocol)
     accepted = asyncio.Event()
@@ -133,7 +133,7 @@ async def connect(network: Network, client: Process, node: int, port: int, proto
     def accept() -> None:
         far_end = SimSocket(network, server, server.listeners[port].accept())
         server.sockets.append(far_end)
-        socket.pair(far_end)
+        socket.connect_to_peer(far_end)
         client.post(accepted.set)
 
     server.post(accept)

@@ -28,7 +28,7 @@ class SimWorkStream:
         self._process = process
         self._node = node
         self._request = b""
-        self._handler: _Handler | None = None
+        self._handler: _ServerStream | None = None
         self._is_reset = False
         """Whether the client's cancellation has reached the node."""
 
@@ -57,7 +57,9 @@ class SimWorkStream:
 
         In all other cases, only the next request shows that a stream is broken.
         """
-        return self._network.find(self._node) is None and self._network.is_cut(self._process.number, self._node) is None
+        return (
+            self._network.find(self._node) is None and self._network.find_cut(self._process.number, self._node) is None
+        )
 
     def cancel(self) -> None:
         """Reset the stream, which cancels its handler after the network's latency."""
@@ -71,11 +73,11 @@ class SimWorkStream:
     async def _serve(self, target: NodeProcess) -> bytes:
         if self._is_reset or (self._handler is not None and self._handler.process is not target):
             raise grpc_status.decode("UNAVAILABLE", "the stream was reset", ())
-        self._handler = self._handler or _Handler(target)
+        self._handler = self._handler or _ServerStream(target)
         return await self._handler.answer(self._request)
 
 
-class _Handler:
+class _ServerStream:
     """The node's end of a Work stream. It belongs to one process, so it does not survive a restart."""
 
     def __init__(self, process: NodeProcess) -> None:
@@ -92,7 +94,7 @@ class _Handler:
             raise result
         return result
 
-    def __aiter__(self) -> _Handler:
+    def __aiter__(self) -> _ServerStream:
         return self
 
     async def __anext__(self) -> bytes:

@@ -8,19 +8,19 @@ from typing import Any
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import (
+    AckInTransaction,
     Configure,
     Enqueue,
     Extend,
-    Extended,
     Grant,
     Granted,
+    LeaseExtended,
     QueueAnswer,
     QueueCommand,
     QueueOp,
     Redrive,
     Redriven,
     Rejected,
-    Reserve,
     Seek,
     Settle,
     Settled,
@@ -39,7 +39,7 @@ from tests.support.partition.partition_machine import LogBuilder
 
 GROUP = QueueId(7)
 SECRET = bytes(range(16))
-_PAGE = commands.encode(commands.PageCommand())
+_PAGE = commands.encode(commands.PageStateCommand())
 
 
 class Partition:
@@ -71,7 +71,7 @@ class Partition:
         """All of them in one entry."""
         command = QueueCommand(ops)
         body = commands.encode(command)
-        version = commands.version_of(command)
+        version = commands.required_entry_version(command)
         entry = self.log.entry(EntryKind.COMMAND, elapsed, inline=body, version=version)
         before = self._states() if len(ops) == 1 and not isinstance(ops[0], Seek) else {}
         answers = self.machine.apply(entry)
@@ -87,7 +87,7 @@ class Partition:
         group = self.machine.queues.groups.get(GROUP)
         if group is None or self.machine.queues.next_deadlines().is_over(self.now):
             return {}
-        known = {offset: state for state in OPEN_STATES for offset in group.offsets_in(state)}
+        known = {offset: state for state in OPEN_STATES for offset in group.offsets_in_state(state)}
         return dict.fromkeys(range(group.start, group.frontier), RecordState.CLOSED) | known
 
     def ask(self, op: QueueOp, elapsed: int = 0) -> QueueAnswer:
@@ -127,7 +127,7 @@ class Partition:
         self, lease: LeaseId, *offsets: int, producer: int = 1, epoch: int = 0, secret: bytes = SECRET, elapsed: int = 0
     ) -> Sequence[Status]:
         """Return the statuses, or nothing if the transaction has ended."""
-        answer = self.ask(Reserve(GROUP, lease, secret, offsets, ProducerId(producer), epoch), elapsed)
+        answer = self.ask(AckInTransaction(GROUP, lease, secret, offsets, ProducerId(producer), epoch), elapsed)
         return answer.statuses if isinstance(answer, Settled) else ()
 
     def end(self, producer: int = 1, epoch: int = 1, *, commit: bool = True, elapsed: int = 0) -> None:
@@ -144,16 +144,16 @@ class Partition:
         assert isinstance(answer, Redriven)
         return answer
 
-    def extend(self, lease: LeaseId, lease_ms: int, elapsed: int = 0) -> Extended | Rejected:
+    def extend(self, lease: LeaseId, lease_ms: int, elapsed: int = 0) -> LeaseExtended | Rejected:
         answer = self.ask(Extend(GROUP, lease, SECRET, lease_ms), elapsed)
-        assert isinstance(answer, Extended | Rejected)
+        assert isinstance(answer, LeaseExtended | Rejected)
         return answer
 
     def flush(self) -> None:
         """Write what has changed."""
-        for kind, begin, end in self.machine.take_ranges():
+        for kind, begin, end in self.machine.take_deleted_ranges():
             self.disk = {key: value for key, value in self.disk.items() if not (kind, begin) <= key < (kind, end)}
-        for kind, key, value in self.machine.take_rows():
+        for kind, key, value in self.machine.take_changed_rows():
             if value is None:
                 self.disk.pop((kind, key), None)
             else:
@@ -178,4 +178,4 @@ class Partition:
         assert loaded == self.machine.all_rows()
         self.machine = restarted(self.machine, [(kind, key, value) for (kind, key), value in self.disk.items()])
         self.machine.queues.check(self.now)
-        assert self.machine.take_rows() == []
+        assert self.machine.take_changed_rows() == []

@@ -7,7 +7,13 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from raftmq.core.partition.queues.commands import Cause, SettleKind, Status
-from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, AtEnd, Ordering, QueueSettings
+from raftmq.core.partition.queues.settings import (
+    DUE_RULES,
+    TIMED_RULES,
+    Ordering,
+    QueueSettings,
+    RetriesExhaustedAction,
+)
 
 OK = Status.OK
 DUPLICATE = Status.DUPLICATE
@@ -209,7 +215,7 @@ class Model:
         return OK
 
     def give_up(self, offset: int, reason: str, error: str) -> Status:
-        if self.settings.at_end is AtEnd.DROP:
+        if self.settings.at_end is RetriesExhaustedAction.DROP:
             self.records[offset].place = "closed"
             return Status.DROPPED
         self.park(offset, reason, error)

@@ -13,7 +13,14 @@ from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.queues import command_handlers, commands
 from raftmq.core.partition.queues import state_machine as machine
 from raftmq.core.partition.queues.commands import DONE, SettleKind
-from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import (
+    DUE_RULES,
+    RULES,
+    Ordering,
+    QueueRetention,
+    QueueSettings,
+    RetriesExhaustedAction,
+)
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 from tests.core.partition.queues.model import Lease, Model, Record
 
@@ -24,7 +31,7 @@ SETTINGS = st.builds(
     ordering=st.sampled_from(Ordering),
     lease_ms=st.sampled_from([20, 60]),
     attempts_max=st.sampled_from([0, 2, 3]),
-    at_end=st.sampled_from(AtEnd),
+    at_end=st.sampled_from(RetriesExhaustedAction),
     backoff_first_ms=st.integers(0, 30),
     backoff_factor_percent=st.sampled_from([100, 200]),
     backoff_max_ms=st.just(50),
@@ -182,10 +189,10 @@ class QueueAgainstModel(RuleBasedStateMachine):
         lease = self.model.lease(number)
         is_current = lease is not None and None in lease.said.values()
         answer = self.partition.ask(commands.Extend(GROUP, LeaseId(number), SECRET, lease_ms), elapsed)
-        assert isinstance(answer, commands.Extended) == is_current
+        assert isinstance(answer, commands.LeaseExtended) == is_current
         if lease is not None and is_current:
             lease.deadline = max(lease.deadline, self.model.tick + lease_ms)
-            assert answer == commands.Extended(lease.deadline)
+            assert answer == commands.LeaseExtended(lease.deadline)
 
     @rule(data=st.data(), lease_ms=st.sampled_from([0, 5, 90]), elapsed=ELAPSED)
     def retime(self, data: st.DataObject, lease_ms: int, elapsed: int) -> None:
@@ -194,9 +201,12 @@ class QueueAgainstModel(RuleBasedStateMachine):
         known = self.model.leases.get(number, Lease(b"", 0, {}))
         offsets = data.draw(st.lists(st.sampled_from([*known.said, 0]), min_size=1, max_size=3), label="offsets")
         self._pass(elapsed)
-        expected = commands.Retimed(tuple(self.model.retime(number, offsets, lease_ms)), self.model.tick + lease_ms)
+        expected = commands.LeaseDeadlineChanged(
+            tuple(self.model.retime(number, offsets, lease_ms)), self.model.tick + lease_ms
+        )
         assert (
-            self.partition.ask(commands.Retime(GROUP, LeaseId(number), SECRET, offsets, lease_ms), elapsed) == expected
+            self.partition.ask(commands.ChangeLeaseDeadline(GROUP, LeaseId(number), SECRET, offsets, lease_ms), elapsed)
+            == expected
         )
 
     @rule(data=st.data(), elapsed=ELAPSED)
@@ -212,7 +222,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def cancel(self, data: st.DataObject, elapsed: int) -> None:
         offset = data.draw(st.sampled_from([*self.model.delayed, self._offset(data)]))
         self._pass(elapsed)
-        answer = self.partition.ask(commands.Cancel(GROUP, Offset(offset)), elapsed)
+        answer = self.partition.ask(commands.CancelScheduled(GROUP, Offset(offset)), elapsed)
         assert isinstance(answer, commands.Done) == self.model.cancel(offset)
 
     @rule(data=st.data(), elapsed=ELAPSED)
@@ -221,7 +231,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         offsets = [self._offset(data) for _ in range(data.draw(st.integers(0, 3)))]
         self._pass(elapsed)
         answer = self.partition.ask(commands.Drop(GROUP, Offset(below), offsets), elapsed)
-        assert answer == commands.Overflowed(self.model.drop(below, offsets))
+        assert answer == commands.OverflowDropped(self.model.drop(below, offsets))
 
     @rule(data=st.data(), cause=st.sampled_from(commands.Cause), keep=st.integers(0, 3), unseen=st.integers(0, 2))
     def sweep(self, data: st.DataObject, cause: commands.Cause, keep: int, unseen: int) -> None:
@@ -262,7 +272,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         self._pass(0)
         answer = self.partition.ask(commands.Seek(GROUP, Offset(wanted)))
         at = max(wanted, self.partition.machine.log_start_offset)
-        assert answer == commands.Sought(Offset(at))
+        assert answer == commands.SeekResult(Offset(at))
         model = self.model
         model.start = at
         model.frontier = at
@@ -276,7 +286,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
     def hold(self, data: st.DataObject) -> None:
         offset = self._offset(data)
         self._pass(0)
-        answer = self.partition.ask(commands.Hold(Offset(offset), b"r"))
+        answer = self.partition.ask(commands.HoldRecordCopy(Offset(offset), b"r"))
         is_open = offset in self.model.records and self.model.records[offset].place != "closed"
         start = self.partition.machine.log_start_offset
         assert isinstance(answer, commands.Rejected) == (not is_open or offset < start or offset in self.held)

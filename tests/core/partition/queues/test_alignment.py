@@ -1,4 +1,4 @@
-"""`Align` keeps the invariants of a queue group, and its indexes match those that a restart would build."""
+"""Alignment keeps the invariants of a queue group, and its indexes match those that a restart would build."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from raftmq.common.ids import Offset
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import (
-    Align,
+    AlignWithMirrorSource,
     Configure,
     CopiedDeadLetter,
     DeliveryOptions,
     Enqueue,
     QueueCommand,
-    Reopened,
+    ReopenedRecord,
     Seek,
 )
 from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSettings
@@ -45,7 +45,9 @@ def test_mirror_queue_copies_each_records_acked_dead_lettered_or_ready_status_fr
     partition = started(settings, RECORDS)
     times = [0, 0, 0, *(partition.now.wall_ms + later for later in (50, 400, 100_000))]
     records = [
-        Reopened(at, rng.randrange(9), rng.randrange(3), 0, rng.randrange(2), rng.choice(times), rng.choice(times))
+        ReopenedRecord(
+            at, rng.randrange(9), rng.randrange(3), 0, rng.randrange(2), rng.choice(times), rng.choice(times)
+        )
         for at in range(RECORDS)
     ]
     options = [
@@ -60,12 +62,12 @@ def test_mirror_queue_copies_each_records_acked_dead_lettered_or_ready_status_fr
         finished, parked, ready = chosen[:cut], sorted(chosen[cut : cut + 20]), chosen[cut + 20 :]
         letters = [CopiedDeadLetter(at, "BAD", attempts=2) for at in parked]
         reopened = [records[at] for at in sorted(parked + ready)]
-        op = Align(GROUP, 0, bits(finished), bits(ready), bits(ready[:10]), reopened, letters)
+        op = AlignWithMirrorSource(GROUP, 0, bits(finished), bits(ready), bits(ready[:10]), reopened, letters)
         partition.ask(op, elapsed=30)
         group = partition.group
         assert not any(at in group.open for at in finished)
         assert all(at in group.parked.offsets for at in parked)
-        assert all(group.is_idle(at) for at in ready if not records[at].expires_at_ms)
+        assert all(group.is_awaiting_delivery(at) for at in ready if not records[at].expires_at_ms)
 
 
 def test_record_requeued_by_queue_mirroring_has_only_one_expiry_timer() -> None:
@@ -73,11 +75,11 @@ def test_record_requeued_by_queue_mirroring_has_only_one_expiry_timer() -> None:
     expires = partition.now.wall_ms + 10_000
     options = [DeliveryOptions(Offset(at), expires_at_ms=expires + at) for at in range(2)]
     partition.introduce(0, 2, options=options)
-    partition.ask(Align(GROUP, finished=0b10))
+    partition.ask(AlignWithMirrorSource(GROUP, finished=0b10))
     assert not partition.machine.is_busy, "it has the version of a page command, but does not end a round"
-    reopened = [Reopened(1, expires_at_ms=expires + 1)]
+    reopened = [ReopenedRecord(1, expires_at_ms=expires + 1)]
     letters = [CopiedDeadLetter(1)]
-    partition.ask(Align(GROUP, reopened=reopened, dead_letters=letters), elapsed=1)
+    partition.ask(AlignWithMirrorSource(GROUP, reopened=reopened, dead_letters=letters), elapsed=1)
     assert partition.group.expiries.fire_due(expires + 1, 10, lambda _: None) == 2
 
 
@@ -85,13 +87,13 @@ def test_queue_mirroring_ignores_requests_to_skip_or_requeue_offsets_outside_the
     partition = Partition(QueueSettings(), records=4)
     partition.publish(4)
     partition.trim(2)
-    partition.ask(Align(GROUP, reopened=[Reopened(1), Reopened(6)], skip_from=5, skip_to=8))
-    partition.ask(Align(GROUP, finished=0b100000, skip_from=4, skip_to=9))
+    partition.ask(AlignWithMirrorSource(GROUP, reopened=[ReopenedRecord(1), ReopenedRecord(6)], skip_from=5, skip_to=8))
+    partition.ask(AlignWithMirrorSource(GROUP, finished=0b100000, skip_from=4, skip_to=9))
     assert (list(partition.group.open), partition.group.frontier) == ([2, 3], 4)
 
 
 def test_queue_state_mirroring_command_fails_to_decode_with_an_older_command_version() -> None:
-    command = QueueCommand((Seek(GROUP, Offset(0), forgets_ids=True), Align(GROUP, 3, finished=5)))
+    command = QueueCommand((Seek(GROUP, Offset(0), forgets_ids=True), AlignWithMirrorSource(GROUP, 3, finished=5)))
     assert commands.decode(commands.encode(command), commands.ALIGN_VERSION) == command
     with pytest.raises(PoisonEntry):
         commands.decode(commands.encode(command), commands.DUE_VERSION)

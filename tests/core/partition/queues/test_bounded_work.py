@@ -19,10 +19,10 @@ from raftmq.core.partition.queues.commands import (
     Status,
     Sweep,
 )
-from raftmq.core.partition.queues.delivery_index import Schedule
+from raftmq.core.partition.queues.delivery_index import TimerQueue
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.record_state import WIDTH
-from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, RULES, Ordering, QueueSettings, RetriesExhaustedAction
 from tests.core.partition.queues.build import GROUP, Partition
 
 pytestmark = pytest.mark.extended
@@ -98,20 +98,20 @@ def test_fair_queue_frees_the_state_of_tenants_whose_records_were_all_dropped() 
     partition.ask(Drop(GROUP, Offset(999)))
     (lanes,) = partition.group.dispatch._lanes.values()
     assert len(lanes) < 2
-    assert len(lanes._order) < 100
+    assert len(lanes._sorted_lanes) < 100
     assert partition.grant().offsets == [999]
 
 
 def test_delayed_message_timer_index_frees_obsolete_timers_even_if_an_earlier_one_is_still_pending() -> None:
     """Otherwise one record that expires early would keep the timers of all records behind it until their times."""
-    schedule = Schedule(lambda offset, time: offset == 0)
+    schedule = TimerQueue(lambda offset, time: offset == 0)
     schedule.add(5, 0)
     for page in range(1, 1_000):
         for offset in range(page * WIDTH, (page + 1) * WIDTH):
             schedule.add(1_000_000 + offset, offset)
         schedule.forget(page)
     assert len(schedule._pages) == 1
-    assert len(schedule._first) <= WIDTH + 2
+    assert len(schedule._first_timers_heap) <= WIDTH + 2
     assert schedule.next() == (5, 0)
 
 
@@ -137,7 +137,7 @@ def rows_after_expiries(seed):
         "expiry_is_failure": False,
         "attempts_max": 3,
         "deliveries_max": 3,
-        "at_end": AtEnd.DROP,
+        "at_end": RetriesExhaustedAction.DROP,
     }
     chosen = {name: value for name, value in rare.items() if seed and rng.random() < 0.2}
     partition = Partition(replace(STEPWISE, rules=RULES if seed % 4 == 3 else DUE_RULES, **chosen))
@@ -161,5 +161,5 @@ def rows_after_expiries(seed):
 @pytest.mark.parametrize("seed", range(25))
 def test_requeueing_an_expired_lease_in_bulk_gives_the_same_state_as_one_by_one(monkeypatch, seed):
     in_bulk = rows_after_expiries(seed)
-    monkeypatch.setattr(QueueGroup, "are_plain", lambda *_: False)
+    monkeypatch.setattr(QueueGroup, "have_default_attributes", lambda *_: False)
     assert in_bulk == rows_after_expiries(seed)

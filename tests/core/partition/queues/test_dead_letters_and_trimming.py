@@ -15,21 +15,21 @@ from raftmq.core.partition.queues.commands import (
     Drop,
     Enqueue,
     Grant,
-    Hold,
-    Overflowed,
+    HoldRecordCopy,
+    MarkDeadLettersRouted,
+    OverflowDropped,
     QueueCommand,
     Rejected,
     RejectReason,
-    Routed,
     Seek,
+    SeekResult,
     SettleKind,
-    Sought,
     Status,
 )
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter
 from raftmq.core.partition.queues.leases import Lease, Leases
-from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
-from raftmq.core.partition.queues.state_machine import Bounds, Queues
+from raftmq.core.partition.queues.settings import Ordering, QueueRetention, QueueSettings, RetriesExhaustedAction
+from raftmq.core.partition.queues.state_machine import LogBounds, Queues
 from raftmq.core.records.state_machine import StateKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
@@ -89,10 +89,10 @@ def test_dead_letter_is_not_redriven_more_often_than_the_configured_maximum() ->
 
 
 def test_record_is_dropped_after_its_last_attempt_if_so_configured() -> None:
-    partition = Partition(QueueSettings(attempts_max=1, at_end=AtEnd.DROP), 1)
+    partition = Partition(QueueSettings(attempts_max=1, at_end=RetriesExhaustedAction.DROP), 1)
     assert partition.settle(partition.grant().lease, SettleKind.RETRY, 0) == (Status.DROPPED,)
     assert partition.group.counters[QueueCounter.DROPPED] == 1
-    assert partition.group.floor == 1
+    assert partition.group.ack_floor == 1
 
 
 def test_ack_with_a_seen_idempotency_key_reports_already_processed_and_old_keys_are_evicted() -> None:
@@ -112,7 +112,7 @@ def test_queue_seek_redelivers_from_the_target_offset_and_invalidates_earlier_le
     partition.ack(lease, 0, 1)
     partition.settle(lease, SettleKind.PARK, 2)
     partition.restart()
-    assert partition.ask(Seek(GROUP, Offset(1))) == Sought(Offset(1))
+    assert partition.ask(Seek(GROUP, Offset(1))) == SeekResult(Offset(1))
     partition.restart()
     assert partition.ack(lease, 3) == (Status.LEASE_EXPIRED,)
     assert partition.group.frontier == 1
@@ -133,9 +133,9 @@ def test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after
     assert partition.trim(5) == 1
     assert partition.group.ready == 5, "what nobody has had is skipped, and does not wait for the others"
     for offset in (1, 2, 3):
-        assert partition.ask(Hold(Offset(offset), b"record")) == DONE
-    assert partition.ask(Hold(Offset(3), b"record")) == NOT_NEEDED
-    assert partition.ask(Hold(Offset(0), b"record")) == NOT_NEEDED
+        assert partition.ask(HoldRecordCopy(Offset(offset), b"record")) == DONE
+    assert partition.ask(HoldRecordCopy(Offset(3), b"record")) == NOT_NEEDED
+    assert partition.ask(HoldRecordCopy(Offset(0), b"record")) == NOT_NEEDED
     partition.restart()
     assert partition.trim(6) == 6
     assert partition.group.counters[QueueCounter.SKIPPED] == 2
@@ -149,7 +149,7 @@ def test_copy_of_an_unacked_record_saved_from_retention_is_deleted_when_the_reco
     other = QueueId(8)
     partition.ask(Configure(other, SETTINGS, Offset(0)))
     granted = partition.grant()
-    partition.ask(Hold(Offset(0), b"record"))
+    partition.ask(HoldRecordCopy(Offset(0), b"record"))
     partition.ack(granted.lease, 0)
     assert not partition.machine.queues.held.records
     partition.flush()
@@ -164,7 +164,7 @@ def test_retention_keeps_delayed_messages_and_records_that_the_queue_has_not_loa
     far = partition.now.wall_ms + 1_000_000
     partition.introduce(2, 8, options=(DeliveryOptions(Offset(4), deliver_at_ms=far),))
     assert partition.trim(6) == 4
-    assert partition.ask(Hold(Offset(4), b"record")) == DONE
+    assert partition.ask(HoldRecordCopy(Offset(4), b"record")) == DONE
     assert partition.trim(6) == 6
     partition.restart()
     assert partition.group.counters[QueueCounter.SKIPPED] == 5
@@ -177,7 +177,7 @@ def test_retention_keeps_a_scheduled_record_that_waits_behind_another_with_the_s
     far = partition.now.wall_ms + 1_000_000
     partition.introduce(0, 4, keys=(5, 5, 5, 5), options=(DeliveryOptions(Offset(1), deliver_at_ms=far),))
     assert list(partition.group.waiting) == [1, 2, 3]
-    assert partition.ask(Drop(GROUP, Offset(3), (3,))) == Overflowed(3)
+    assert partition.ask(Drop(GROUP, Offset(3), (3,))) == OverflowDropped(3)
     assert partition.machine.queues.pinned_offsets(Offset(3), 9) == [1]
     assert partition.trim(3) == 1
     assert list(partition.group.delayed) == [1]
@@ -189,7 +189,7 @@ def test_queue_skips_undelivered_records_past_retention_even_if_a_leased_one_blo
     partition.grant(1)
     assert partition.trim(8) == 0
     assert partition.grant(1).offsets == [8]
-    partition.ask(Hold(Offset(0), b"record"))
+    partition.ask(HoldRecordCopy(Offset(0), b"record"))
     assert partition.trim(8) == 8
 
 
@@ -206,7 +206,7 @@ def test_log_of_a_delete_on_ack_queue_is_trimmed_only_up_to_the_first_unacked_re
     partition = Partition(QueueSettings(retention=QueueRetention.DELETE_ON_ACK), 10)
     granted = partition.grant(4)
     partition.ack(granted.lease, 0, 1, 2)
-    assert partition.machine.queues.needed_from() == 4
+    assert partition.machine.queues.first_needed_offset() == 4
     assert partition.trim(4) == 3
     partition.ack(granted.lease, 3)
     assert partition.trim(10) == 4
@@ -218,8 +218,8 @@ def test_dead_letter_needs_no_second_copy_to_the_dead_letter_topic_unless_redriv
     lease = partition.grant(3).lease
     partition.settle(lease, SettleKind.PARK, 0, 1, 2)
     assert partition.group.parked.unrouted_offsets(0, 9) == [0, 1, 2]
-    assert partition.ask(Routed(GROUP, (0, 1, 7), False)) == DONE
-    assert partition.ask(Routed(GROUP, (0,), False)) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0, 1, 7), False)) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0,), False)) == DONE
     assert partition.group.counters[QueueCounter.ROUTED] == 2
     partition.restart()
     assert partition.group.parked.unrouted_offsets(0, 9) == [2]
@@ -239,10 +239,10 @@ def test_stale_dead_letter_forwarding_ack_is_ignored_if_the_record_was_redriven_
     partition.redrive(0)
     partition.settle(partition.grant(1).lease, SettleKind.PARK, 0, elapsed=3)
     second = partition.now.log_tick
-    assert partition.ask(Routed(GROUP, (0, 1), remove, (first, first))) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0, 1), remove, (first, first))) == DONE
     assert partition.group.parked.unrouted_offsets(0, 9) == [0]
     partition.restart()
-    assert partition.ask(Routed(GROUP, (0,), remove, (second,))) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0,), remove, (second,))) == DONE
     assert partition.group.parked.unrouted_offsets(0, 9) == []
     assert partition.group.counters[QueueCounter.ROUTED] == 2
     assert len(list(partition.group.parked.offsets)) == (0 if remove else 2)
@@ -255,8 +255,8 @@ def test_dead_letter_moved_to_the_dead_letter_topic_is_removed_from_its_queue_gr
     partition.introduce(0, 2, keys=(5, 5) if ordering is Ordering.KEY else ())
     lease = partition.grant(1).lease
     partition.settle(lease, SettleKind.PARK, 0)
-    assert partition.ask(Routed(GROUP, (0,), True)) == DONE
-    assert partition.ask(Routed(GROUP, (0,), True)) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0,), True)) == DONE
+    assert partition.ask(MarkDeadLettersRouted(GROUP, (0,), True)) == DONE
     depth = partition.machine.queues.depth(GROUP)
     assert (depth.parked, depth.routed, depth.closed, depth.ready) == (0, 0, 1, 1)
     partition.restart()
@@ -286,11 +286,11 @@ def test_trimming_millions_of_ready_records_needs_little_memory() -> None:
     count = 2_000_000
     queues = Queues()
     now = Now(1, 1)
-    bounds = Bounds(Offset(0), Offset(count))
+    bounds = LogBounds(Offset(0), Offset(count))
     known = Enqueue(GROUP, Offset(0), Offset(count))
     queues.apply(QueueCommand((Configure(GROUP, SETTINGS, Offset(0)), known)), now, bounds)
     queues.apply(QueueCommand((Grant(GROUP, "w", 3, SECRET),)), now, bounds)
-    queues.apply(QueueCommand((Hold(Offset(1), b"record"),)), now, bounds)
+    queues.apply(QueueCommand((HoldRecordCopy(Offset(1), b"record"),)), now, bounds)
     tracemalloc.start()
     try:
         assert queues.trim(Offset(count - 5), now, makes_room=False) == 0

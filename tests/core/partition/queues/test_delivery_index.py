@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.core.partition.queues import delivery_index
-from raftmq.core.partition.queues.delivery_index import Line, OffsetsByHash
+from raftmq.core.partition.queues.delivery_index import OffsetsByHash, SortedOffsetList
 
 pytestmark = pytest.mark.extended
 
@@ -60,7 +60,7 @@ def test_ordered_queue_key_index_uses_under_30_bytes_per_key_and_reports_its_mem
 
 
 def test_ordered_queue_key_index_shrinks_when_offsets_are_removed() -> None:
-    line = Line(0, 1)
+    line = SortedOffsetList(0, 1)
     for offset in range(2, 1_000):
         line.add(offset)
     for offset in range(1, 999):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.core.partition.queues.delivery_index import Dispatch
+from raftmq.core.partition.queues.delivery_index import ReadyQueue
 
 pytestmark = pytest.mark.extended
 
@@ -23,7 +23,7 @@ steps = st.one_of(
 def test_fair_queue_takes_each_tenants_lowest_offset_in_turn_under_random_operations(
     steps: list[tuple[str, int]],
 ) -> None:
-    ready = Dispatch(is_fair=True)
+    ready = ReadyQueue(is_fair=True)
     lane_of = list[int]()
     down = set[int]()
     waiting: dict[int, set[int]] = {lane: set() for lane in LANES}

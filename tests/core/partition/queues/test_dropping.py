@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import Offset
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.commands import DeliveryOptions, Drop, Overflowed, QueueCommand, SettleKind
+from raftmq.core.partition.queues.commands import DeliveryOptions, Drop, OverflowDropped, QueueCommand, SettleKind
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.settings import RULES, Ordering, QueueSettings
 from raftmq.core.records.state_machine import PoisonEntry, StateKind
@@ -20,13 +20,13 @@ def test_queue_overflow_drops_ready_records_but_not_leased_delayed_or_dead_lette
     lease = partition.grant(3).lease
     partition.settle(lease, SettleKind.PARK, 0)
     partition.settle(lease, SettleKind.RETRY, 1, delay_ms=1_000)
-    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(5)
+    assert partition.ask(Drop(GROUP, Offset(12))) == OverflowDropped(5)
     depth = partition.machine.queues.depth(GROUP)
     assert (depth.parked, depth.delayed, depth.leased, depth.ready, depth.frontier) == (1, 1, 1, 0, 8)
     assert depth.counters[QueueCounter.OVERFLOWED] == 5
     partition.restart()
     assert partition.machine.queues.depth(GROUP) == depth
-    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(0)
+    assert partition.ask(Drop(GROUP, Offset(12))) == OverflowDropped(0)
     partition.introduce(8, 16)
     assert partition.grant().offsets == list(range(8, 16))
     assert partition.machine.log_start_offset == 0, "others have them still"
@@ -34,7 +34,7 @@ def test_queue_overflow_drops_ready_records_but_not_leased_delayed_or_dead_lette
 
 def test_queue_overflow_asked_to_drop_past_the_log_end_drops_only_the_existing_records() -> None:
     partition = Partition(QueueSettings(), 4)
-    assert partition.ask(Drop(GROUP, Offset(99))) == Overflowed(4)
+    assert partition.ask(Drop(GROUP, Offset(99))) == OverflowDropped(4)
     assert partition.group.frontier == 4
 
 
@@ -44,13 +44,13 @@ def test_queue_overflow_drop_of_listed_offsets_keeps_leased_and_delayed_records(
     partition.publish(6)
     partition.introduce(0, 6, keys=(5, 5, 5, 6, 6, 7) if ordering is Ordering.KEY else ())
     lease = partition.grant(1).lease
-    assert partition.ask(Drop(GROUP, offsets=(0, 1, 3, 9))) == Overflowed(2)
+    assert partition.ask(Drop(GROUP, offsets=(0, 1, 3, 9))) == OverflowDropped(2)
     partition.ack(lease, 0)
     assert sorted(partition.grant().offsets) == [2, 4, 5]
     lease = partition.grant(1, elapsed=40_000).lease
     offset = partition.group.leases.get(lease).offsets[0]  # type: ignore[union-attr]
     partition.settle(lease, SettleKind.RETRY, offset, delay_ms=1_000)
-    assert partition.ask(Drop(GROUP, offsets=(offset,))) == Overflowed(0)
+    assert partition.ask(Drop(GROUP, offsets=(offset,))) == OverflowDropped(0)
 
 
 def test_key_ordered_queue_overflow_drops_scheduled_records_only_once_they_are_due() -> None:
@@ -60,16 +60,16 @@ def test_key_ordered_queue_overflow_drops_scheduled_records_only_once_they_are_d
     due = partition.log.wall + 5
     specials = [DeliveryOptions(Offset(at), deliver_at_ms=due if at < 9 else due + 100) for at in range(12)]
     partition.introduce(0, 12, keys=(5,) * 12, options=specials)
-    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(0), "they wait for their time"
+    assert partition.ask(Drop(GROUP, Offset(12))) == OverflowDropped(0), "they wait for their time"
     partition.wait(10)
     assert partition.machine.queues.pinned_offsets(Offset(12), 99) == [9, 10, 11]
-    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(9)
+    assert partition.ask(Drop(GROUP, Offset(12))) == OverflowDropped(9)
 
 
 def test_queue_overflow_drop_command_fails_to_decode_with_older_command_versions() -> None:
     """An older node must report the version that it lacks, instead of keeping a longer backlog than the others."""
     command = QueueCommand((Drop(GROUP, Offset(3), (5, 7)),))
-    assert commands.version_of(command) == commands.DEPTHS_VERSION
+    assert commands.required_entry_version(command) == commands.DEPTHS_VERSION
     assert commands.decode(commands.encode(command), commands.DEPTHS_VERSION) == command
     for older in (commands.QUEUE_VERSION, commands.SHARES_VERSION):
         with pytest.raises(PoisonEntry):

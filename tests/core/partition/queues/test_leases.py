@@ -9,14 +9,14 @@ import pytest
 from raftmq.common.ids import LeaseId, Offset, QueueId
 from raftmq.core.partition.queues.commands import (
     DONE,
+    ChangeLeaseDeadline,
     Configure,
     Enqueue,
-    Extended,
     Grant,
+    LeaseExtended,
     Rejected,
     RejectReason,
     Remove,
-    Retime,
     Settle,
     Settled,
     SettleKind,
@@ -52,7 +52,7 @@ def test_acknowledged_records_are_not_redelivered() -> None:
     depth = partition.machine.queues.depth(GROUP)
     assert (depth.floor, depth.closed, depth.leased, depth.ready) == (0, 2, 2, 6)
     assert partition.ack(lease, 0) == (OK,)
-    assert partition.group.floor == 2
+    assert partition.group.ack_floor == 2
     partition.wait(2000)
     assert partition.grant().offsets == [2, 4, 5, 6, 7, 8, 9]
     assert partition.group.counters[QueueCounter.ACKED] == 3
@@ -62,7 +62,7 @@ def test_one_ack_settles_thousands_of_records_of_a_lease_and_repeating_it_is_a_d
     partition = Partition(SETTINGS, 5000)
     granted = partition.grant(4500)
     assert set(partition.ack(granted.lease, *granted.offsets)) == {OK}
-    assert partition.group.floor == 4500
+    assert partition.group.ack_floor == 4500
     assert set(partition.ack(granted.lease, *granted.offsets)) == {DUPLICATE}
 
 
@@ -142,8 +142,8 @@ def test_released_record_is_redelivered_without_counting_a_failure() -> None:
 def test_a_lease_can_be_extended_and_never_gets_shorter() -> None:
     partition = Partition(SETTINGS, 1)
     lease = partition.grant().lease
-    assert partition.extend(lease, 1000, elapsed=900) == Extended(1900)
-    assert partition.extend(lease, 10) == Extended(1900)
+    assert partition.extend(lease, 1000, elapsed=900) == LeaseExtended(1900)
+    assert partition.extend(lease, 10) == LeaseExtended(1900)
     partition.wait(999)
     assert partition.group.ready == 0
     assert partition.extend(lease, 1000, elapsed=1) == Rejected(RejectReason.LEASE_EXPIRED)
@@ -224,7 +224,7 @@ def test_lease_table_keeps_a_bounded_number_of_worker_names_as_leases_expire() -
 def test_record_with_an_extended_visibility_timeout_can_be_acked_after_a_restart() -> None:
     partition = Partition(QueueSettings(), records=2)
     lease = partition.grant(lease_ms=100).lease
-    partition.ask(Retime(GROUP, lease, SECRET, [0], 1_000))
+    partition.ask(ChangeLeaseDeadline(GROUP, lease, SECRET, [0], 1_000))
     partition.restart()
     assert partition.ack(lease, 0, elapsed=500) == (Status.OK,)
 

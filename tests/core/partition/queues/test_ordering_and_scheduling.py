@@ -10,7 +10,7 @@ import pytest
 from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.partition.queues.commands import (
     DONE,
-    Cancel,
+    CancelScheduled,
     Configure,
     DeliveryOptions,
     Rejected,
@@ -138,11 +138,11 @@ def test_a_scheduled_record_can_be_cancelled_until_it_is_due() -> None:
     at = partition.log.wall + 50
     specials = [DeliveryOptions(Offset(offset), deliver_at_ms=at) for offset in (0, 1)]
     partition.introduce(0, 2, options=specials)
-    assert partition.ask(Cancel(GROUP, Offset(0))) == DONE
-    assert partition.ask(Cancel(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
-    assert partition.ask(Cancel(GROUP, Offset(2))) == Rejected(RejectReason.UNKNOWN_RECORD)
+    assert partition.ask(CancelScheduled(GROUP, Offset(0))) == DONE
+    assert partition.ask(CancelScheduled(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
+    assert partition.ask(CancelScheduled(GROUP, Offset(2))) == Rejected(RejectReason.UNKNOWN_RECORD)
     partition.wait(50)
-    assert partition.ask(Cancel(GROUP, Offset(1))) == Rejected(RejectReason.NOT_WAITING)
+    assert partition.ask(CancelScheduled(GROUP, Offset(1))) == Rejected(RejectReason.NOT_WAITING)
     assert partition.grant().offsets == [1]
     assert partition.group.counters[QueueCounter.CANCELLED] == 1
 
@@ -152,7 +152,7 @@ def test_record_waiting_for_a_retry_cannot_be_cancelled() -> None:
     """A worker has already received it, so it must not be discarded and reported as cancelled."""
     partition = Partition(PLAIN, 1)
     partition.settle(partition.grant().lease, SettleKind.RETRY, 0, delay_ms=500)
-    assert partition.ask(Cancel(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
+    assert partition.ask(CancelScheduled(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
     assert partition.grant(elapsed=500).offsets == [0]
 
 
@@ -205,7 +205,7 @@ def test_queue_rate_limit_caps_deliveries_per_second_and_allows_a_small_burst() 
     partition = Partition(QueueSettings(drain_per_s=100), 1000)
     partition.wait(10_000)
     assert len(partition.grant(500).offsets) == 10
-    assert partition.group.grantable_from(partition.now.log_tick) == 10_010
+    assert partition.group.next_grantable_tick(partition.now.log_tick) == 10_010
     assert len(partition.grant(500, elapsed=9).offsets) == 0
     partition.restart()
     assert len(partition.grant(500, elapsed=1).offsets) == 1
@@ -244,7 +244,7 @@ def test_circuit_breaker_opens_on_consecutive_failures_and_closes_on_an_ack() ->
     assert len(partition.grant(1).offsets) == 1
     partition.settle(lease, SettleKind.RETRY, 2)
     assert partition.group.counters[QueueCounter.BREAKER_OPENED] == 1
-    assert partition.group.grantable_from(0) == 500
+    assert partition.group.next_grantable_tick(0) == 500
     partition.settle(lease, SettleKind.RELEASE, 3)
     assert list(partition.grant(elapsed=499).offsets) == []
     partition.restart()

@@ -15,9 +15,9 @@ from raftmq.core.partition.queues.commands import (
     Configure,
     DeliveryOptions,
     Enqueue,
-    Hold,
+    HoldRecordCopy,
+    MarkDeadLettersRouted,
     Remove,
-    Routed,
     Seek,
     SettleKind,
 )
@@ -42,7 +42,7 @@ def parked_and_held(count: int) -> Partition:
     partition = Partition(QueueSettings(), records=count)
     lease = partition.grant(count)
     partition.settle(lease.lease, SettleKind.PARK, *lease.offsets, reason="bad")
-    partition.ask_all(*(Hold(Offset(offset), b"record %d" % offset) for offset in range(count)))
+    partition.ask_all(*(HoldRecordCopy(Offset(offset), b"record %d" % offset) for offset in range(count)))
     return partition
 
 
@@ -69,13 +69,14 @@ def test_dead_letters_match_a_model_during_migration_to_the_paged_storage_format
                 partition.restart()
             case 2 if some:
                 partition.ask_all(
-                    Routed(GROUP, some[:2], remove=False), Routed(GROUP, some[3:] or some[:1], remove=True)
+                    MarkDeadLettersRouted(GROUP, some[:2], remove=False),
+                    MarkDeadLettersRouted(GROUP, some[3:] or some[:1], remove=True),
                 )
                 letters |= {offset: replace(letters[offset], routed=True) for offset in some[:2]}
                 held.pop(gone := (some[3:] or some)[0], None)
                 del letters[gone]
             case 3 if some:
-                partition.ask_all(*(Hold(Offset(offset), b"%d" % offset) for offset in some))
+                partition.ask_all(*(HoldRecordCopy(Offset(offset), b"%d" % offset) for offset in some))
                 held |= {offset: b"%d" % offset for offset in some}
             case 4 if some:
                 partition.redrive(*some)
@@ -129,8 +130,8 @@ def test_removing_a_queue_group_with_many_dead_letters_uses_a_storage_range_dele
     partition = parked_and_held(1_100)
     partition.flush()
     partition.ask(Remove(GROUP))
-    assert StateKind.QUEUE_PARKED in {keys.kind for keys in partition.machine.take_ranges()}
-    assert {kind for kind, _, _ in partition.machine.take_rows()} == {StateKind.APPLIED, StateKind.QUEUE_HELD}
+    assert StateKind.QUEUE_PARKED in {keys.kind for keys in partition.machine.take_deleted_ranges()}
+    assert {kind for kind, _, _ in partition.machine.take_changed_rows()} == {StateKind.APPLIED, StateKind.QUEUE_HELD}
 
 
 @pytest.mark.parametrize("kind", [StateKind.QUEUE_PARKED_PAGE, StateKind.QUEUE_HELD_PAGE])
@@ -171,5 +172,5 @@ def test_removed_queue_group_is_freed_by_reference_counting_without_the_garbage_
     partition = parked_and_held(8)
     group = ref(partition.group)
     partition.ask(Remove(GROUP))
-    partition.machine.take_rows()
+    partition.machine.take_changed_rows()
     assert group() is None

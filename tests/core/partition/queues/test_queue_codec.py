@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from raftmq.common.ids import LeaseId, Offset, ProducerId
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import (
+    AckInTransaction,
     Configure,
     Enqueue,
+    MarkDeadLettersRouted,
     QueueCommand,
     QueueOp,
-    Reserve,
     Resume,
-    Routed,
     SettleKind,
 )
 from raftmq.core.partition.queues.leases import RESERVED, Lease
@@ -43,14 +43,14 @@ def test_every_queue_operation_round_trips() -> None:
 def test_raft_command_confirming_dead_letter_forwarding_decodes_only_with_its_own_format_version(version: int) -> None:
     """An older node must report the version that it lacks, instead of marking another dead letter than the
     other nodes."""
-    named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
-    assert commands.version_of(named) == commands.PARKINGS_VERSION
+    named = QueueCommand((Resume(GROUP), MarkDeadLettersRouted(GROUP, (1, 2), True, (7, 9))))
+    assert commands.required_entry_version(named) == commands.PARKINGS_VERSION
     if version == commands.PARKINGS_VERSION:
         assert commands.decode(commands.encode(named), version) == named
     else:
         with pytest.raises(PoisonEntry):
             commands.decode(commands.encode(named), version)
-    plain = commands.encode(QueueCommand((Routed(GROUP, (1, 2), True),)))
+    plain = commands.encode(QueueCommand((MarkDeadLettersRouted(GROUP, (1, 2), True),)))
     if version != commands.QUEUE_VERSION:
         with pytest.raises(PoisonEntry):
             commands.decode(plain, version)
@@ -58,7 +58,7 @@ def test_raft_command_confirming_dead_letter_forwarding_decodes_only_with_its_ow
 
 def test_raft_command_with_a_multi_partition_queue_rate_limit_is_rejected_by_older_format_versions() -> None:
     shared = QueueCommand((Configure(GROUP, QueueSettings(drain_per_s=10, drain_parts=3), Offset(0)),))
-    assert commands.version_of(shared) == commands.SHARES_VERSION
+    assert commands.required_entry_version(shared) == commands.SHARES_VERSION
     assert commands.decode(commands.encode(shared), commands.SHARES_VERSION) == shared
     for older in (commands.QUEUE_VERSION, commands.PARKINGS_VERSION):
         with pytest.raises(PoisonEntry):
@@ -68,7 +68,7 @@ def test_raft_command_with_a_multi_partition_queue_rate_limit_is_rejected_by_old
 def test_raft_command_enabling_newer_queue_semantics_is_rejected_by_older_format_versions() -> None:
     """An older node must report the version that it lacks, instead of applying other rules than the other nodes."""
     ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
-    assert commands.version_of(ruled) == commands.RULES_VERSION
+    assert commands.required_entry_version(ruled) == commands.RULES_VERSION
     assert commands.decode(commands.encode(ruled), commands.RULES_VERSION) == ruled
     for older in (commands.QUEUE_VERSION, commands.DEPTHS_VERSION):
         with pytest.raises(PoisonEntry):
@@ -77,14 +77,14 @@ def test_raft_command_enabling_newer_queue_semantics_is_rejected_by_older_format
 
 TRANSACTED: list[QueueOp] = [
     Enqueue(GROUP, Offset(3), Offset(6), (1, 0, 0), hidden=(4, 5)),
-    Reserve(GROUP, LeaseId(4), SECRET, (3, 9), ProducerId(1001), 2),
+    AckInTransaction(GROUP, LeaseId(4), SECRET, (3, 9), ProducerId(1001), 2),
 ]
 
 
 @pytest.mark.parametrize("op", TRANSACTED, ids=lambda op: type(op).__name__)
 def test_transactional_queue_commands_fail_to_decode_with_older_format_versions(op: QueueOp) -> None:
     command = QueueCommand((*OPS, op))
-    assert commands.version_of(command) == commands.RESERVE_VERSION
+    assert commands.required_entry_version(command) == commands.RESERVE_VERSION
     assert commands.decode(commands.encode(command), commands.RESERVE_VERSION) == command
     for older in (commands.QUEUE_VERSION, commands.RULES_VERSION):
         with pytest.raises(PoisonEntry):
@@ -231,7 +231,7 @@ for turn in range(60):
         keys = [b"%d" % at for at in granted.offsets]
         partition.ack(granted.lease, *granted.offsets[::2], processed_keys=keys[::2])
         partition.settle(granted.lease, list(SettleKind)[turn % 4], *granted.offsets[1::2])
-print([partition.machine.take_rows(), partition.machine.all_rows()])
+print([partition.machine.take_changed_rows(), partition.machine.all_rows()])
 """
 
 

@@ -10,7 +10,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues import state_machine
 from raftmq.core.partition.queues.commands import Configure, Grant, Granted, QueueCommand
-from raftmq.core.partition.queues.invariants import check_numbers
+from raftmq.core.partition.queues.invariants import check_state_counts
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 from raftmq.core.raft.types import EntryKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
@@ -34,7 +34,7 @@ def partition(monkeypatch: pytest.MonkeyPatch) -> Partition:
 def configure(partition: Partition) -> None:
     command = QueueCommand((UNORDERED,))
     body = commands.encode(command)
-    version = commands.version_of(command)
+    version = commands.required_entry_version(command)
     partition.machine.apply(partition.log.entry(EntryKind.COMMAND, inline=body, version=version))
     assert partition.machine.is_busy
 
@@ -44,8 +44,8 @@ def test_queue_group_stays_consistent_and_restorable_while_new_settings_rebuild_
     machine = partition.machine
     rows = partition.machine.all_rows()
     while machine.is_busy:
-        check_numbers(partition.group)
-        assert machine.queues.done_below() == 0
+        check_state_counts(partition.group)
+        assert machine.queues.finished_below_offset() == 0
         machine.run_deferred_work()
     assert partition.group.ready == RECORDS
     restarted(machine, rows)

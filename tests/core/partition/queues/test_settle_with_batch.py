@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import LeaseId
-from raftmq.core.partition.queues.command_codec import add_settles, command_to_proto
+from raftmq.core.partition.queues.command_codec import append_settlements, command_to_proto
 from raftmq.core.partition.queues.commands import QueueCommand, Resume, Settle, Settled, SettleKind, Status
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.core.records.batch import VERDICTS_VERSION, merge_header
+from raftmq.core.records.batch import VERDICTS_VERSION, parse_stored_header_into
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2
@@ -26,7 +26,7 @@ def entry(partition: Partition, *settles: Settle, elapsed: int = 0, **batch: Any
     """Return an entry with a batch of two records and the settlements."""
     plain = partition.log.data(2, **batch)
     partition.log.take_back(plain, 0)
-    inline = add_settles(plain.inline, settles)
+    inline = append_settlements(plain.inline, settles)
     return partition.log.data(2, inline=inline, version=VERDICTS_VERSION, elapsed=elapsed, **batch)
 
 
@@ -98,17 +98,17 @@ def test_applying_a_batch_with_malformed_embedded_acks_raises_an_error(appended:
 def test_acks_embedded_in_a_batch_header_are_hidden_from_consumers_and_cannot_be_forged() -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     granted = partition.grant(3)
-    forged = add_settles(partition.log.data(2).inline, [ack(*granted.offsets)])
+    forged = append_settlements(partition.log.data(2).inline, [ack(*granted.offsets)])
     seen = types_pb2.BatchHeader()
     plain = types_pb2.BatchHeader()
-    merge_header(add_settles(forged, [ack(0)]), into=seen)
-    merge_header(forged, into=plain)
+    parse_stored_header_into(append_settlements(forged, [ack(0)]), into=seen)
+    parse_stored_header_into(forged, into=plain)
     assert seen == plain
     assert b"\xa2\x06" not in seen.SerializeToString()
     # Of two, the leader's counts: it comes last.
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
-    inline = add_settles(forged, [ack(0)])
+    inline = append_settlements(forged, [ack(0)])
     partition.machine.apply(partition.log.data(2, inline=inline, version=VERDICTS_VERSION))
     assert partition.group.leases.outstanding == 2
     partition.machine.apply(partition.log.data(2, inline=forged))

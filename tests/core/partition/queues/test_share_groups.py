@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, SettleKind, Sought
+from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, SeekResult, SettleKind
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
 from raftmq.core.raft.types import EntryKind
@@ -53,7 +53,7 @@ def test_share_group_holds_back_deletion_of_acked_records_only_with_all_groups_r
 ) -> None:
     partition = busy(settings)
     partition.ask(Configure(OTHER, QueueSettings(retention=retention), Offset(6)))
-    assert partition.machine.queues.done_below() == done_below
+    assert partition.machine.queues.finished_below_offset() == done_below
 
 
 def test_trimmed_share_group_record_can_be_acked_but_is_not_redelivered() -> None:
@@ -82,8 +82,10 @@ def test_new_share_group_can_start_in_the_compacted_log_range_but_a_work_queue_s
     partition = Partition(records=6)
     compact(partition, 4)
     partition.ask(Configure(GROUP, settings, Offset(0)))
-    assert (partition.group.start, partition.ask(Seek(GROUP, Offset(0)))) == (start, Sought(Offset(start)))
+    assert (partition.group.start, partition.ask(Seek(GROUP, Offset(0)))) == (start, SeekResult(Offset(start)))
 
 
 def test_share_group_settings_command_is_encoded_with_the_format_version_that_added_share_groups() -> None:
-    assert commands.version_of(QueueCommand((Configure(GROUP, SHARE, Offset(0)),))) == commands.SHARE_VERSION
+    assert (
+        commands.required_entry_version(QueueCommand((Configure(GROUP, SHARE, Offset(0)),))) == commands.SHARE_VERSION
+    )

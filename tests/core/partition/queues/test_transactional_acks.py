@@ -8,15 +8,15 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import LeaseId, Offset
-from raftmq.core.partition.commands import version_of
+from raftmq.core.partition.commands import required_entry_version
 from raftmq.core.partition.producer_state import OpenTransaction
 from raftmq.core.partition.queues.commands import (
+    AckInTransaction,
     Enqueue,
     Granted,
     QueueCommand,
     Rejected,
     RejectReason,
-    Reserve,
     Seek,
     SettleKind,
     Status,
@@ -87,7 +87,7 @@ def test_transactional_ack_from_a_stale_or_future_epoch_is_fenced() -> None:
     partition = Partition(PLAIN, records=3)
     granted = partition.grant(3)
     partition.reserve(granted.lease, 0)
-    refused = Reserve(GROUP, granted.lease, SECRET, (1,), 1, 5)  # type: ignore[arg-type]
+    refused = AckInTransaction(GROUP, granted.lease, SECRET, (1,), 1, 5)  # type: ignore[arg-type]
     assert partition.ask(refused) == Rejected(RejectReason.FENCED)
     partition.end(epoch=1)
     assert partition.reserve(granted.lease, 1, epoch=0) == ()
@@ -169,9 +169,9 @@ def test_queue_neither_delivers_invisible_transactional_offsets_nor_counts_them_
 
 def test_queue_raft_commands_use_a_newer_format_version_only_if_transactional() -> None:
     plain = Enqueue(GROUP, Offset(0), Offset(2))
-    assert version_of(QueueCommand((plain,))) == 2
-    assert version_of(QueueCommand((plain, Enqueue(GROUP, Offset(2), Offset(3), hidden=(2,))))) == 7
-    assert version_of(QueueCommand((Reserve(GROUP, LeaseId(1), SECRET, (1,), 1, 0),))) == 7  # type: ignore[arg-type]
+    assert required_entry_version(QueueCommand((plain,))) == 2
+    assert required_entry_version(QueueCommand((plain, Enqueue(GROUP, Offset(2), Offset(3), hidden=(2,))))) == 7
+    assert required_entry_version(QueueCommand((AckInTransaction(GROUP, LeaseId(1), SECRET, (1,), 1, 0),))) == 7  # type: ignore[arg-type]
 
 
 class Workers:
@@ -284,6 +284,6 @@ def test_each_message_is_acked_exactly_once_under_random_transactions(seed: int)
     workers = Workers(seed)
     for _ in range(120):
         workers.step()
-        leased = set(workers.partition.group.offsets_in(RecordState.LEASED))
+        leased = set(workers.partition.group.offsets_in_state(RecordState.LEASED))
         assert leased.issuperset(set().union(*workers.reserved.values())), "people see them as leased"
     workers.finish()

@@ -112,7 +112,7 @@ def test_verify_names_a_file_that_parity_can_repair_and_does_not_advise_wiping_t
     (finding,) = (finding for finding in report.findings if finding not in expected)
     assert file.name in finding.text
     assert "repair-node" not in finding.text
-    assert not report.is_sound
+    assert not report.has_no_errors
     assert files_of(path) == before
 
 
@@ -213,7 +213,7 @@ class Protected:
         with self.path.open("ab") as file:
             file.write(more := Random(size).randbytes(size))
         self.original += more
-        run(self.files.protect(self.files.sizes()))
+        run(self.files.write_missing_parity(self.files.sizes()))
 
     def is_intact_after_a_repair(self) -> bool:
         run(self.files.verify([self.path.name], updates=True))
@@ -285,9 +285,9 @@ def test_file_that_is_unreadable_for_a_while_gets_no_parity_until_it_can_be_read
     path = tmp_path / "000007.sst"
     path.write_bytes(original := Random(1).randbytes(3 * PAGE_BYTES))
     with unreadable(path):
-        run(files.protect(files.sizes()))
+        run(files.write_missing_parity(files.sizes()))
     assert (tmp_path / PARITY / "000007.sst.parity").read_bytes() == b""
-    run(files.protect(files.sizes()))
+    run(files.write_missing_parity(files.sizes()))
     flip(path, 5)
     run(files.verify([path.name]))
     assert path.read_bytes() == original
@@ -331,9 +331,9 @@ def test_flipped_bit_in_a_page_of_zeros_is_repaired(tmp_path):
     files = ParityFiles(tmp_path)
     path = tmp_path / "000007.log"
     path.write_bytes(bytes(PAGE_BYTES))
-    run(files.protect(files.sizes()))
+    run(files.write_missing_parity(files.sizes()))
     flip(path, 5)
-    files.prepare_open()
+    files.repair_before_open()
     assert path.read_bytes() == bytes(PAGE_BYTES)
 
 
@@ -341,7 +341,7 @@ def test_database_stays_closed_while_a_damaged_write_ahead_log_cannot_be_repaire
     store = RocksStore(path := tmp_path / "data", node=NODE)
     fill(store)
     expected = content(store)
-    run(store.parity.protect(store.parity.sizes()))
+    run(store.parity.write_missing_parity(store.parity.sizes()))
     abandon(store)
     flip(log := max((path / "db").glob("*.log"), key=lambda file: file.stat().st_size), 1000)
     with unreadable(path / "db" / PARITY / f"{log.name}.parity"), pytest.raises(StorageRefused, match=log.name):
@@ -362,7 +362,7 @@ def test_parity_stays_while_it_is_unknown_whether_its_file_exists(tmp_path):
     files = ParityFiles(tmp_path)
     path = tmp_path / "000007.sst"
     path.write_bytes(b"table")
-    run(files.protect(files.sizes()))
+    run(files.write_missing_parity(files.sizes()))
     path.unlink()
     with patch("os.lstat", side_effect=OSError("input/output error")):
         files.remove_unused()
@@ -373,11 +373,11 @@ def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_nam
     files = ParityFiles(tmp_path)
     path = tmp_path / "000007.log"
     path.write_bytes(b"old")
-    run(files.protect(files.sizes()))
+    run(files.write_missing_parity(files.sizes()))
     path.unlink()
-    ParityFiles(tmp_path).prepare_open()
+    ParityFiles(tmp_path).repair_before_open()
     path.write_bytes(b"new")
-    ParityFiles(tmp_path).prepare_open()
+    ParityFiles(tmp_path).repair_before_open()
     assert path.read_bytes() == b"new"
 
 

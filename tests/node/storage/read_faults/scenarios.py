@@ -15,7 +15,7 @@ from raftmq.node.backup.offline_reader import open_data_directory
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRefused
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import back_up, running
@@ -36,7 +36,7 @@ def open_store(path):
 
 
 def checkpoint(store):
-    mover = Mover(store)
+    mover = TailMover(store)
     mover.enable()
     mover.examine_all()
     run(mover.move_tails())
@@ -106,7 +106,7 @@ class SegmentRepair(StartAfterCrash):
     def run(self, path, faults):
         with open_store(path) as store, faults:
             for segment in store.catalog.get(GENERATION):
-                remains = Rewriter(store).examine(GENERATION, segment.number)
+                remains = Rewriter(store).salvage_file(GENERATION, segment.number)
                 if remains.entries and not remains.is_intact:
                     run(Rewriter(store).replace(remains))
             checkpoint(store)
@@ -115,7 +115,7 @@ class SegmentRepair(StartAfterCrash):
         checkpoint(store)
         entries = {entry.index: entry for entry in self.lost}
         for segment in store.catalog.get(GENERATION):
-            remains = Rewriter(store).examine(GENERATION, segment.number)
+            remains = Rewriter(store).salvage_file(GENERATION, segment.number)
             assert remains.content.length, "the file with what is left of a lost entry is gone"
             entries |= remains.entries
         return [entries[index] for index in sorted(entries)]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftmq.common.ids import StoreId
 from raftmq.node.storage.disk_store import DiskStore
-from raftmq.node.storage.segments.mover import Mover
+from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.testing.sim.world.memory_store import MemoryStore
@@ -39,7 +39,7 @@ class Disk:
             self.store = DiskStore(self.path, node=NODE, sizes=self.sizes)
         else:
             self.store = SegmentedStore(self.memory, self.memory.disk.files, self.sizes)
-        self.mover = Mover(self.store)
+        self.mover = TailMover(self.store)
         self.mover.enable()
         self.mover.examine_all()
         return self.store

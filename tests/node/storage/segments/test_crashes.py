@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import StoreId
-from raftmq.node.io_interfaces import PutNode, StorageError, StorageExhausted, StorageStalled
+from raftmq.node.io_interfaces import PutNodeValue, StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.segments.catalog import file_name
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, drop, mixed_log, put, put_row
@@ -69,7 +69,7 @@ class Run:
                 ops.append(replace(log.cut(self.rng.randint(start, log.next_index)), generation=generation))
             ops.append(put([self._entry(log) for _ in range(self.rng.randint(1, 6))], generation))
         self.logs[generation] = log, start
-        ops.append(PutNode("writes", b"%d" % len(self.history)))
+        ops.append(PutNodeValue("writes", b"%d" % len(self.history)))
         self.history.append((ops, {number: (_copy(each), first) for number, (each, first) in self.logs.items()}))
         self.model.write(ops)
         if kind == "append" and self.disk.sizes is DIRECT and self.rng.random() < 0.15:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftmq.core.records.log_entry import CorruptEntry, crc32c
 from raftmq.node.io_interfaces import LogRowKind, PutState, StorageError
 from raftmq.node.storage.segments.catalog import decode_row
-from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes, split_rows
+from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes, iterate_block_entries
 from raftmq.node.storage.verify import Severity, verify
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import EVERYTHING, GENERATION, drop, mixed_log, put, put_row, sealed
@@ -123,7 +123,7 @@ def test_segment_decoders_raise_only_storage_errors_on_random_bytes_with_a_valid
     with pytest.raises(CorruptEntry):
         decode_index(content + crc.to_bytes(4), crc)
     with suppress(CorruptEntry):
-        assert len(list(split_rows(Block(0, len(content), 0, crc, 1, 1, 0), content, 0))) <= len(content)
+        assert len(list(iterate_block_entries(Block(0, len(content), 0, crc, 1, 1, 0), content, 0))) <= len(content)
     with suppress(StorageError):
         assert decode_row(content + crc.to_bytes(4)).length >= 0
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.node.io_interfaces import Anchor, StorageError, StorageExhausted, StorageRefused
+from raftmq.node.io_interfaces import LogAnchor, StorageError, StorageExhausted, StorageRefused
 from raftmq.node.storage import segment_directory
-from raftmq.node.storage.partial_bytes import PartialBytes, Run
+from raftmq.node.storage.partial_bytes import PartialBytes, ReadableRun
 from raftmq.node.storage.resource_exhaustion import storage_error
 from raftmq.node.storage.segments.catalog import file_name
 from raftmq.node.storage.segments.rewriter import Rewriter
@@ -38,7 +38,7 @@ def written(log, path=None, seed=1):
 
 
 def examine(disk, at=0):
-    return Rewriter(disk.store).examine(GENERATION, disk.store.catalog.get(GENERATION)[at].number)
+    return Rewriter(disk.store).salvage_file(GENERATION, disk.store.catalog.get(GENERATION)[at].number)
 
 
 def with_content(remains, content):
@@ -112,7 +112,7 @@ def test_salvaging_a_segment_file_with_an_unreadable_page_loses_only_the_entries
     whole = examine(written(log))
     content = whole.content.whole
     for page in range(0, len(content), SIZES.page_bytes):
-        runs = Run(0, content[:page]), Run(page + SIZES.page_bytes, content[page + SIZES.page_bytes :])
+        runs = ReadableRun(0, content[:page]), ReadableRun(page + SIZES.page_bytes, content[page + SIZES.page_bytes :])
         remains = salvage(GENERATION, whole.segment, PartialBytes(runs, len(content), True), whole.before, whole.after)
         spared = [entry for entry in log.entries if entry.row in remains.content and entry.payload in remains.content]
         assert not remains.is_intact
@@ -127,7 +127,7 @@ def test_file_that_can_be_read_again_is_not_replaced_with_placeholders(log):
     remains = examine(disk)
     files.put_back(name)
     (missing,) = remains.missing_runs()
-    placeholders = remains.placeholders(missing, Anchor.after(log.entries[-1]), lambda _: None)
+    placeholders = remains.placeholders(missing, LogAnchor.after(log.entries[-1]), lambda _: None)
     remains.entries.update((entry.index, entry) for entry in placeholders)
     replace(disk, remains)
     assert read_all(disk.restart()) == log.entries

@@ -87,14 +87,14 @@ def test_amqp_acks_on_several_low_traffic_queues_are_delayed_briefly_to_share_fs
         async with cluster.amqp(1) as amqp:
             tags = [await deliver_slowly(amqp, queue) for queue in queues]
             await next_interval(cluster, 1)
-            syncs = sum(driver.syncs for driver in cluster.sim.drivers)
+            syncs = sum(driver.syncs for driver in cluster.sim.storage_drivers)
             for tag in tags:
                 amqp.send(Basic.Ack(tag))
                 await asyncio.sleep(0.02)
             assert not any(acked(cluster, queue) for queue in queues)
             await asyncio.sleep(0.1)
             assert all(acked(cluster, queue) == 1 for queue in queues)
-            assert sum(driver.syncs for driver in cluster.sim.drivers) - syncs <= 3 * len(queues) // 2
+            assert sum(driver.syncs for driver in cluster.sim.storage_drivers) - syncs <= 3 * len(queues) // 2
 
     with front_end_cluster() as cluster:
         cluster.run(scenario())
@@ -242,14 +242,14 @@ def test_lapsed_leases_end_in_bounded_steps(monkeypatch):
     step = 4
     count = 30
     steps = []
-    retime = lease_grace.Retime
+    retime = lease_grace.ChangeLeaseDeadline
 
     def counted(queue, number, secret, offsets, lease_ms):
         steps.append(len(offsets))
         return retime(queue, number, secret, offsets, lease_ms)
 
     monkeypatch.setattr(lease_grace, "STEP_MESSAGES", step)
-    monkeypatch.setattr(lease_grace, "Retime", counted)
+    monkeypatch.setattr(lease_grace, "ChangeLeaseDeadline", counted)
 
     async def scenario():
         async with cluster.amqp(1) as amqp:

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.protocols.amqp.durable import durable_queues
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.support.protocols.simulated import front_end_cluster
 
 BODIES = [b"%02d" % number * 100 for number in range(24)]
@@ -16,7 +16,7 @@ BODIES = [b"%02d" % number * 100 for number in range(24)]
 
 @pytest.mark.parametrize("fault", ["none", "the appends are lost", "the replies are lost"])
 def test_batches_in_flight_are_confirmed_and_stored_once_in_order_after_a_leader_change(fault, monkeypatch):
-    append_together = BatchProducer.append_together
+    append_together = BatchProducer.try_append_pipelined
     outcomes = []
     changes = []
 
@@ -30,7 +30,7 @@ def test_batches_in_flight_are_confirmed_and_stored_once_in_order_after_a_leader
     async def change_leader(old):
         for follower in set(cluster.sim.nodes) - {old}:
             link = (old, follower) if fault == "the appends are lost" else (follower, old)
-            cluster.sim.network.cut(*link, Cut.DROP)
+            cluster.sim.network.cut(*link, CutMode.DROP)
         while all(node.number == old for node in serving()):  # noqa: ASYNC110  the time is simulated
             await asyncio.sleep(0.01)
         cluster.sim.network.heal_all()
@@ -55,7 +55,7 @@ def test_batches_in_flight_are_confirmed_and_stored_once_in_order_after_a_leader
             return await publisher.drain("events")
 
     monkeypatch.setattr(durable_queues, "BATCH_BYTES", 600)
-    monkeypatch.setattr(BatchProducer, "append_together", cut_links_and_append)
+    monkeypatch.setattr(BatchProducer, "try_append_pipelined", cut_links_and_append)
     with front_end_cluster() as cluster:
         assert cluster.run(scenario()) == [b"first", *BODIES]
     assert (4 if fault == "none" else 0, 4) in outcomes

@@ -140,13 +140,13 @@ def test_delayed_messages_ignore_policies_and_are_deleted_with_their_vhost(clust
 def test_delayed_publish_in_flight_does_not_reach_a_recreated_vhost(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create = delayed_messages.DelayedMessages._create
+    create = delayed_messages.DelayedMessages._create_holding_queue
 
     async def create_late(*arguments: object) -> object:
         await asyncio.sleep(5)
         return await create(*arguments)
 
-    monkeypatch.setattr(delayed_messages.DelayedMessages, "_create", create_late)
+    monkeypatch.setattr(delayed_messages.DelayedMessages, "_create_holding_queue", create_late)
 
     async def scenario() -> None:
         async with cluster.grpc() as client:

@@ -68,7 +68,7 @@ def test_consumer_selection_does_not_scan_busy_consumers() -> None:
     finished = consumers[1_500]
     finished.unsettled = 0
     rotation.resume(finished)
-    assert (rotation.credit(800), deliver(rotation, 2), rotation.are_busy()) == (1, [finished, None], True)
+    assert (rotation.credit(800), deliver(rotation, 2), rotation.have_enough_in_flight()) == (1, [finished, None], True)
     assert sum(one.looked_at for one in consumers) - before <= SAMPLE + 3
 
 

@@ -8,11 +8,11 @@ from raftmq.protocols.amqp.queues.x_death import (
     VALID_IN,
     closes_cycle,
     dead_letter_envelope,
-    from_client,
+    mark_history_untrusted,
     with_death_marker,
     without_death_marker,
 )
-from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
 
 
 def expired(envelope: Envelope, queue: str, to: str) -> Envelope:
@@ -26,7 +26,11 @@ def history(envelope: Envelope) -> list[str]:
 @pytest.fixture
 def task() -> Envelope:
     """A message in the queue "tasks" that has expired in two others."""
-    return expired(expired(Envelope(route_of("", "upper"), write_properties({})), "upper", "lower"), "lower", "tasks")
+    return expired(
+        expired(Envelope(encode_exchange_and_key("", "upper"), encode_properties({})), "upper", "lower"),
+        "lower",
+        "tasks",
+    )
 
 
 def test_x_death_grows_with_each_dead_lettering(task: Envelope) -> None:
@@ -39,7 +43,7 @@ def test_client_supplied_x_death_header_is_delivered_unchanged_but_replaced_on_d
     task: Envelope, claim: str | None
 ) -> None:
     received = without_death_marker(task)
-    stored = from_client(received.with_changes(headers={VALID_IN: claim}))
+    stored = mark_history_untrusted(received.with_changes(headers={VALID_IN: claim}))
     assert VALID_IN not in received.headers
     assert without_death_marker(stored).written == received.written
     again = expired(stored, "tasks", "upper")

@@ -8,13 +8,13 @@ import pytest
 
 from raftmq.node.transport.path_finder import PathFinder
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.support.protocols.simulated import SETTINGS, front_end_cluster
 
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("how", [Cut.DROP, Cut.REFUSE])
+@pytest.mark.parametrize("how", [CutMode.DROP, CutMode.REFUSE])
 @pytest.mark.parametrize("seed", range(4))
 def test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled(seed, how, monkeypatch):
     """Stalls are ignored, so that connections fail before the relay is ready, as with a long election timeout."""

@@ -17,7 +17,7 @@ from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envel
 from raftmq.protocols.amqp.records.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, serialize_record
 from raftmq.protocols.amqp.wire import field_tables, methods
 from raftmq.protocols.amqp.wire.errors import AmqpError
-from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
 from raftmq.v1 import types_pb2
 
 pytestmark = pytest.mark.extended
@@ -120,14 +120,14 @@ HEADERS = st.dictionaries(
 
 def with_headers(table: dict) -> bytes:
     others = {"expiration": b"5", "priority": b"\3", "timestamp": b"\xff" * 8}
-    return write_properties({"headers": field_tables.encode_bare_table(table), **others})
+    return encode_properties({"headers": field_tables.encode_bare_table(table), **others})
 
 
 @settings(SEEDED, max_examples=300)
 @given(damaged(HEADERS.map(with_headers)))
 def test_accepted_amqp_properties_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
     try:
-        envelope = Envelope(route_of("shop", b"\xff"), properties)
+        envelope = Envelope(encode_exchange_and_key("shop", b"\xff"), properties)
     except AmqpError:
         return
     record = record_of(envelope, b"body")
@@ -139,8 +139,10 @@ def test_accepted_amqp_properties_can_be_stored_delivered_and_dead_lettered(prop
 
 def test_changing_one_amqp_header_preserves_the_bytes_of_the_others() -> None:
     narrow = b"\5smalls" + struct.pack(">h", 7) + b"\4halff" + struct.pack(">f", 0.1)
-    envelope = Envelope(route_of("", "q"), write_properties({"headers": narrow + b"\3BCCA\0\0\0\0", "type": b"t"}))
-    assert envelope.with_changes(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
+    envelope = Envelope(
+        encode_exchange_and_key("", "q"), encode_properties({"headers": narrow + b"\3BCCA\0\0\0\0", "type": b"t"})
+    )
+    assert envelope.with_changes(headers={"BCC": None}).written == encode_properties({"headers": narrow, "type": b"t"})
 
 
 def test_amqp_headers_are_stored_as_text_for_other_protocols() -> None:
@@ -148,7 +150,7 @@ def test_amqp_headers_are_stored_as_text_for_other_protocols() -> None:
     properties = written(
         headers=headers, content_type="text/plain", reply_to="back", timestamp=datetime.fromtimestamp(9, UTC)
     )
-    record = record_of(Envelope(route_of("shop", "orders.new"), properties))
+    record = record_of(Envelope(encode_exchange_and_key("shop", "orders.new"), properties))
     assert {one.name: one.value for one in record.headers[1:]} == {
         "raftmq-routing-key": b"orders.new",
         "content-type": b"text/plain",
@@ -163,7 +165,7 @@ def test_amqp_headers_are_stored_as_text_for_other_protocols() -> None:
 
 
 def test_amqp_properties_larger_than_one_record_header_round_trip() -> None:
-    envelope = Envelope(route_of("", "q"), written(headers={f"h{n}": "x" * 300 for n in range(400)}))
+    envelope = Envelope(encode_exchange_and_key("", "q"), written(headers={f"h{n}": "x" * 300 for n in range(400)}))
     record = record_of(envelope)
     check_records([record])
     assert envelope_of(record, "q").whole == envelope.whole

@@ -14,8 +14,8 @@ from raftmq.protocols.kafka.admin.acl_mapping import (
     PermissionType,
     ResourceType,
     bindings_of,
-    check_enforced,
-    matches,
+    check_rule_can_match,
+    matches_filter,
     rule_of,
 )
 from raftmq.protocols.kafka.authorized_operations import AclOperation
@@ -90,7 +90,7 @@ def test_acl_filters_match_names_as_in_kafka(pattern_type, name, expected):
         operation=ANY,
         permission_type=ANY,
     )
-    assert {one.resource_name for rule in rules for one in bindings_of(rule) if matches(wanted, one)} == expected
+    assert {one.resource_name for rule in rules for one in bindings_of(rule) if matches_filter(wanted, one)} == expected
 
 
 @pytest.mark.parametrize(
@@ -106,4 +106,4 @@ def test_kafka_acl_that_would_have_no_effect_on_its_principal_raises_invalid_arg
     for permission in PermissionType:
         rule = rule_of(READ._replace(principal=principal, permission_type=permission))
         with pytest.raises(InvalidArgument) if permission in rejected else nullcontext():
-            check_enforced(rule, ["admin"])
+            check_rule_can_match(rule, ["admin"])

@@ -14,7 +14,7 @@ from raftmq.core.metadata.feature_gates import LARGE_BATCHES, SMALL_BATCH_BYTES
 from raftmq.core.metadata.topics import TopicPolicy, with_defaults
 from raftmq.errors import ClusterTooOld, InvalidArgument
 from raftmq.protocols.kafka.admin.config_catalog import ConfigSource
-from raftmq.protocols.kafka.admin.topic_configs import describe, has_time_of_append, read, write
+from raftmq.protocols.kafka.admin.topic_configs import describe, read, uses_log_append_time, write
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
@@ -136,7 +136,7 @@ class SessionAtClusterVersion:
 
 async def test_older_cluster_version_drops_no_op_kafka_topic_configs_and_rejects_those_with_an_effect() -> None:
     stamped = "message.timestamp.type=LogAppendTime"
-    assert has_time_of_append(stamped)
+    assert uses_log_append_time(stamped)
     request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)
     for version, kept in ((10, {"kafka_settings", "min_dirty_percent"}), (9, {"kafka_settings"}), (8, set())):
         session: Any = SessionAtClusterVersion(version)

@@ -19,7 +19,7 @@ from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.protocols.kafka.fetch import fetch_reads
-from raftmq.protocols.kafka.fetch.fetch_encoding import WORK_AT_ONCE, Encoder, encode_paced
+from raftmq.protocols.kafka.fetch.fetch_encoding import WORK_AT_ONCE, InlineBatchEncoder, encode_paced
 from raftmq.protocols.kafka.wire import frames
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
@@ -135,7 +135,7 @@ def test_kafka_fetch_returns_stored_batches_unchanged_without_copying_their_payl
             found = (await fetch(kafka, topic, {0: 0}))[0]
         assert [one[16:] for one in split_batches(found.records)] == [LARGE[16:]] * 5
         fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
-        encoded = Encoder().encode(fetched, by_log=False).encoded
+        encoded = InlineBatchEncoder().encode(fetched, by_log=False).encoded
         assert all(payload is row.payload for (_, payload), row in zip(encoded, fetched.batches, strict=True))
 
     cluster.run(scenario())
@@ -151,7 +151,7 @@ def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluste
                 await produce(kafka, topic, 0, batch_of(records=[(None, b"v", [])] * 16))
             assert count((await fetch(kafka, topic, {0: 0}))[0]) == WORK_AT_ONCE // 16
         fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
-        assert Encoder().encode(fetched, by_log=False) is None
+        assert InlineBatchEncoder().encode(fetched, by_log=False) is None
         flow = Flow(Scheduler(partial(next, itertools.count(0.0, BUDGET_S / 10))), "user", "kafka")
         passes = []
         asyncio.get_running_loop().call_soon(passes.append, None)

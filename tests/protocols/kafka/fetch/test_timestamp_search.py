@@ -9,9 +9,15 @@ import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.core.records.compacted_segment import encode_record, record_key, sparse_batches
+from raftmq.core.records.compacted_segment import assemble_sparse_batches, encode_record, record_storage_key
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.protocols.kafka.fetch.timestamp_search import NewestRecords, Read, TimeIndex, first_since, last_batch
+from raftmq.protocols.kafka.fetch.timestamp_search import (
+    MaxTimestampFinder,
+    Read,
+    TimeIndex,
+    find_first_record_since,
+    find_last_batch,
+)
 from raftmq.v1 import types_pb2
 
 
@@ -45,7 +51,7 @@ async def test_timestamp_search_finds_the_first_record_at_or_after_the_time(seed
     start = rng.randrange(count)
     for at_ms in (1, *rng.choices(times, k=5), times[-1] + 1_000):
         expected = next((number for number in range(start, count) if times[number] >= at_ms), None)
-        found = await first_since(read, Offset(start), Offset(count), at_ms)
+        found = await find_first_record_since(read, Offset(start), Offset(count), at_ms)
         assert found == (None if expected is None else (expected, times[expected]))
     assert reads < 7 * 12
 
@@ -69,10 +75,12 @@ async def test_timestamp_search_finds_the_first_match_even_if_record_timestamps_
     for _ in range(30):
         start, at_ms = rng.choice([0, rng.randrange(200)]), rng.randrange(220)
         expected = next(((offset, times[offset]) for offset in range(start, 200) if times[offset] >= at_ms), None)
-        assert await first_since(read, Offset(start), Offset(200), at_ms, index=index, ahead_ms=15) == expected
+        assert (
+            await find_first_record_since(read, Offset(start), Offset(200), at_ms, index=index, ahead_ms=15) == expected
+        )
     for expected_scans in (range(200), range(1)):
         scans = 0
-        assert await first_since(read, Offset(0), Offset(200), 300, index=index, ahead_ms=300) is None
+        assert await find_first_record_since(read, Offset(0), Offset(200), 300, index=index, ahead_ms=300) is None
         assert scans in expected_scans, "the second search reads nothing again"
 
 
@@ -82,10 +90,10 @@ async def test_timestamp_search_uses_append_time_for_records_without_a_timestamp
     async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         return [row for row in rows if row.next_offset > offset]
 
-    found = await first_since(read, Offset(0), Offset(10), 4)
+    found = await find_first_record_since(read, Offset(0), Offset(10), 4)
     assert found is not None
     assert found[1] >= 4
-    assert await first_since(read, Offset(0), Offset(0), 4) is None
+    assert await find_first_record_since(read, Offset(0), Offset(0), 4) is None
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -93,7 +101,7 @@ async def test_max_timestamp_search_reads_each_batch_once(seed: int) -> None:
     rng = Random(seed)
     times = [rng.randrange(1, 50) for _ in range(200)]
     rows = log_of(times, rng, 1)
-    newest = NewestRecords()
+    newest = MaxTimestampFinder()
     looked_at = 0
 
     async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
@@ -122,7 +130,7 @@ def compacted(times: Sequence[int], rng: Random) -> tuple[list[tuple[int, int]],
 
     async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
         there = [
-            (record_key(at), encode_record(types_pb2.Record(value=b"v", timestamp_ms=time), at, time)[0])
+            (record_storage_key(at), encode_record(types_pb2.Record(value=b"v", timestamp_ms=time), at, time)[0])
             for at, time in left
             if at >= offset
         ]
@@ -131,7 +139,7 @@ def compacted(times: Sequence[int], rng: Random) -> tuple[list[tuple[int, int]],
                 made.first, made.count, LogIndex(0), Term(1), made.wall_ms, made.header, made.payload,
                 made.end - made.first,
             )
-            for made in sparse_batches(there, offset)
+            for made in assemble_sparse_batches(there, offset)
         ][: 1 if max_bytes == 1 else 20]  # fmt: skip
 
     return left, read
@@ -144,17 +152,17 @@ async def test_timestamp_search_works_across_compaction_gaps(seed: int) -> None:
     left, read = compacted(times, rng)
     for at_ms in (1, *rng.choices(times, k=5), times[-1] + 1):
         expected = next(((offset, time) for offset, time in left if time >= at_ms), None)
-        assert await first_since(read, Offset(0), Offset(200), at_ms) == expected
-        by_log = await first_since(read, Offset(0), Offset(200), at_ms, by_log=True)
+        assert await find_first_record_since(read, Offset(0), Offset(200), at_ms) == expected
+        by_log = await find_first_record_since(read, Offset(0), Offset(200), at_ms, by_log=True)
         if expected is not None:
             assert by_log is not None
             assert by_log[0] <= expected[0], "nothing is missed"
             assert by_log[1] // 1000 >= at_ms // 1000
-    assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(200)) == left[-1]
+    assert await MaxTimestampFinder().find(GroupId(7), read, Offset(0), Offset(200)) == left[-1]
 
 
 async def test_max_timestamp_is_recomputed_after_its_record_is_compacted() -> None:
-    newest = NewestRecords()
+    newest = MaxTimestampFinder()
     rows = log_of([10, 90, 20], Random(1), 1)
 
     async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
@@ -171,21 +179,21 @@ async def test_max_timestamp_search_returns_the_first_offset_if_no_record_has_a_
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         return [BatchRow(Offset(0), 2, LogIndex(1), Term(1), 5, batch.header_bytes, batch.payload)]
 
-    assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(2)) == (0, -1)
+    assert await MaxTimestampFinder().find(GroupId(7), read, Offset(0), Offset(2)) == (0, -1)
 
 
 async def test_timestamp_search_returns_none_for_a_range_without_records() -> None:
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         return []
 
-    assert await first_since(read, Offset(0), Offset(9), 5) is None
-    assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(9)) is None
+    assert await find_first_record_since(read, Offset(0), Offset(9), 5) is None
+    assert await MaxTimestampFinder().find(GroupId(7), read, Offset(0), Offset(9)) is None
 
 
 @pytest.mark.parametrize("removed", [0, 1, 500])
 async def test_last_batch_lookup_finds_the_newest_batch_when_the_log_tail_is_compacted_away(removed: int) -> None:
     left, read = compacted([1_000 * number for number in range(1, 50)], Random(1))
-    last = await last_batch(read, Offset(0), Offset(49 + removed))
+    last = await find_last_batch(read, Offset(0), Offset(49 + removed))
     assert last is not None
     assert (last.next_offset - 1, last.wall_ms) == left[-1]
-    assert await last_batch(read, Offset(49), Offset(49 + removed)) is None
+    assert await find_last_batch(read, Offset(49), Offset(49 + removed)) is None

@@ -12,8 +12,8 @@ from raftmq.protocols.kafka.groups.classic_group import (
     ClassicGroup,
     ClassicMember,
     State,
-    from_log,
-    to_log,
+    restore_group,
+    serialize_membership,
 )
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 
@@ -144,8 +144,8 @@ async def test_classic_group_rejects_unknown_members_and_inconsistent_protocols(
 async def test_classic_group_is_restored_from_the_log():
     group = ClassicGroup()
     await form_stable_group(group, "a", "b")
-    again = from_log(to_log(group), now=100.0)
+    again = restore_group(serialize_membership(group), now=100.0)
     again.heartbeat("b", None, 1, 101.0)
     assert await again.sync("a", None, 1, {}, 101.0) == b"a"
     assert again.deadline() == 111.0
-    assert to_log(ClassicGroup()) is None
+    assert serialize_membership(ClassicGroup()) is None

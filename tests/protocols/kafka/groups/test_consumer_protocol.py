@@ -18,12 +18,12 @@ from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, FORWARDED_COMMITS
 from raftmq.errors import LeadershipLost, NoLeader
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
+from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
 from raftmq.protocols.kafka.groups.classic_group import State
-from raftmq.protocols.kafka.groups.consumer_protocol import LEAVE, PAUSE, SESSION_MS, MemberHandlers
+from raftmq.protocols.kafka.groups.consumer_protocol import LEAVE, PAUSE, SESSION_MS, ConsumerHeartbeatHandler
 from raftmq.protocols.kafka.groups.find_coordinator import FindCoordinatorHandler
-from raftmq.protocols.kafka.groups.group_admin import GroupToolHandlers
-from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName
+from raftmq.protocols.kafka.groups.group_admin import GroupAdminHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import AuthorizedGroupName, GroupCoordinators
 from raftmq.protocols.kafka.groups.offsets import OffsetHandlers
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share.share_admin import ShareAdminHandlers
@@ -48,13 +48,13 @@ class Clients:
         view = MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues())
         coordinators = GroupCoordinators(view, node.coordinator)
         self.find = FindCoordinatorHandler(view, lambda number: ("host", number)).find_coordinator
-        classic = GroupHandlers(coordinators)
+        classic = ClassicGroupHandlers(coordinators)
         self.classic = classic
-        self.members = MemberHandlers(coordinators, classic)
+        self.members = ConsumerHeartbeatHandler(coordinators, classic)
         self.offsets = OffsetHandlers(coordinators, classic)
         store = ShareGroupStore(view, 30_000)
         share = ShareAdminHandlers(view, ShareMemberHandlers(view, coordinators, classic, store), store)
-        self.tools = GroupToolHandlers(coordinators, classic, self.members, share)
+        self.tools = GroupAdminHandlers(coordinators, classic, self.members, share)
         self.coordinators = coordinators
         self.node = node
         self.session = KafkaSession(node.calls, CallCounts(), "10.0.0.1", client_id="client")
@@ -253,7 +253,7 @@ async def test_static_member_switches_between_classic_and_kip_848_without_a_sess
 async def test_classic_static_member_replaced_by_a_kip_848_member_gets_fenced_instance_id(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
-    group = clients.classic.group(GroupName(GROUP))
+    group = clients.classic.group(AuthorizedGroupName(GROUP))
     group.members["b"] = replace(group.members[classic], member_id="b", instance_id="b")
     assert (await clients.beat("new", instance_id="a")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     assert (list(group.members), group.state) == (["b"], State.JOINING)
@@ -264,7 +264,7 @@ async def test_new_member_does_not_change_the_majoritys_assignor(clients: Client
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=ASSIGNOR_VOTES)
     for member, assignor in (("a", "range"), ("b", "range"), ("visitor", "uniform")):
         assert (await clients.beat(member, server_assignor=assignor)).code == 0
-    assert clients.coordinators.find_group(GroupName(GROUP)).assignor is Assignor.RANGE
+    assert clients.coordinators.find_group(AuthorizedGroupName(GROUP)).assignor is Assignor.RANGE
 
 
 async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clients) -> None:
@@ -292,7 +292,7 @@ async def test_classic_join_that_loses_a_race_to_a_kip_848_member_gets_unknown_m
     overtaken = (await clients.join_group())["member_id"]
     assert (await clients.beat("a")).assigned == [0, 1, 2]
     assert (await clients.join_group(overtaken))["error_code"] == ErrorCode.UNKNOWN_MEMBER_ID
-    assert not clients.classic.group(GroupName(GROUP)).members
+    assert not clients.classic.group(AuthorizedGroupName(GROUP)).members
 
 
 async def test_kip_848_range_assignor_gets_unsupported_assignor_on_an_older_cluster_version(clients: Clients) -> None:
@@ -363,7 +363,7 @@ async def test_offset_commit_without_a_member_id_gets_unknown_member_id_while_a_
     """It commits without its member id, while the coordinator's log still lists it."""
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()
-    clients.classic.group(GroupName(GROUP)).members.clear()
+    clients.classic.group(AuthorizedGroupName(GROUP)).members.clear()
     assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
 
 

@@ -23,7 +23,7 @@ from raftmq.errors import (
     UnknownTransaction,
 )
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.admin.transaction_admin import OPEN, TransactionToolHandlers
+from raftmq.protocols.kafka.admin.transaction_admin import OPEN, TransactionAdminHandlers
 from raftmq.protocols.kafka.produce.transactions import TransactionHandlers
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
@@ -133,13 +133,13 @@ async def test_add_partitions_to_txn_is_all_or_nothing() -> None:
 
 
 @pytest.fixture
-def tools() -> TransactionToolHandlers:
+def tools() -> TransactionAdminHandlers:
     """Return the handlers of node 1, which coordinates half of all transactions and leads the partition of "orders"."""
     image = image_of(topic_record("orders", [1]), topic_record(TRANSACTIONS_TOPIC, [5, 6, 7, 8], topic_id=2))
     host: Any = FakeHost(1, {1: 1, 5: 1, 6: 2, 7: 1, 8: 2})
     cluster: Any = FakeCluster(1, image)
     queues: Any = FakeQueues()
-    return TransactionToolHandlers(MetadataView(host.replicas, host, cluster, queues))
+    return TransactionAdminHandlers(MetadataView(host.replicas, host, cluster, queues))
 
 
 def listing(number: int, producer: int = 7, epoch: int = 3, state: int = OPEN) -> Any:
@@ -162,7 +162,7 @@ def listing(number: int, producer: int = 7, epoch: int = 3, state: int = OPEN) -
     ],
 )
 async def test_each_node_lists_the_transactions_that_it_coordinates(
-    tools: TransactionToolHandlers, filters: dict[str, Any], found: list[str]
+    tools: TransactionAdminHandlers, filters: dict[str, Any], found: list[str]
 ) -> None:
     def list_one(request: transactions_pb2.ListTransactionsRequest) -> Any:
         transactions = [listing(request.coordinator, request.coordinator)]
@@ -193,7 +193,7 @@ def markers(*, commit: bool = False) -> SimpleNamespace:
     ],
 )
 async def test_write_txn_markers_aborts_via_the_coordinator_if_known_else_at_the_partition(
-    tools: TransactionToolHandlers, known: Any, commit: bool, code: ErrorCode, ends: str
+    tools: TransactionAdminHandlers, known: Any, commit: bool, code: ErrorCode, ends: str
 ) -> None:
     producer = broker_pb2.ProducerInfo(producer_id=7, producer_epoch=3, transaction_first_offset=0)
     partition = broker_pb2.PartitionProducers(producers=[producer])

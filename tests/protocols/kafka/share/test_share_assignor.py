@@ -25,7 +25,7 @@ def assigned(partitions: Mapping[str, int], members: Mapping[str, str]) -> dict[
     return {
         member: [
             (topic.name, number)
-            for topic in subscriptions.assign(member, [topics[name] for name in names])
+            for topic in subscriptions.assignment_of(member, [topics[name] for name in names])
             for number in topic.partitions
         ]
         for member, names in members.items()

@@ -24,7 +24,7 @@ from raftmq.core.partition.queues.command_handlers import REJECTED
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueueFull, UnexpectedVersion
 from raftmq.protocols.kafka import connection, server
 from raftmq.protocols.kafka.admin.configs import GROUP
-from raftmq.protocols.kafka.groups.find_coordinator import coordinator_group
+from raftmq.protocols.kafka.groups.find_coordinator import coordinator_raft_group
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share import share_fetches, share_members, share_sessions, share_store
 from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
@@ -788,7 +788,9 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
             member.session_epoch = 0
             assert counts(await member.fetch()) == [(0, 1), (1, 1)], "long before their locks expire"
 
-            _, partition = core.controller.image.groups[coordinator_group(core.controller.image, GROUPS_TOPIC, topic)]
+            _, partition = core.controller.image.groups[
+                coordinator_raft_group(core.controller.image, GROUPS_TOPIC, topic)
+            ]
             await client.cluster.transfer_leader(GROUPS_TOPIC, partition, successor := found.node_id % 3 + 1)
             await asyncio.sleep(1)
             assert (await member.heartbeat(kafka[found.node_id])).error_code == ErrorCode.NOT_COORDINATOR

@@ -11,10 +11,10 @@ from raftmq.common.ids import ProducerId
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import (
     check_batch,
+    decode_record_set,
     decode_records,
     make_batch,
-    merge_header,
-    open_record_set,
+    parse_stored_header_into,
     transaction_marker,
 )
 from raftmq.core.records.column_decoder import first_without_key
@@ -31,7 +31,7 @@ def stored(batch: types_pb2.RecordBatch, base_offset: int = 0) -> types_pb2.Stor
     """Return the batch as it is read from the log."""
     checked = check_batch(batch, max_batch_bytes=2**20)
     found = types_pb2.StoredBatch(base_offset=base_offset, leader_epoch=3, append_time_ms=1, records=checked.payload)
-    merge_header(checked.header_bytes, into=found.header)
+    parse_stored_header_into(checked.header_bytes, into=found.header)
     return found
 
 
@@ -53,7 +53,7 @@ def test_kafka_batch_is_stored_unchanged_and_readable_by_kafka_and_grpc(codec):
     sent = batch_of(codec)
     kept = stored(kafka_batch.read_batch(sent), base_offset=5)
     assert kept.records == sent[kafka_batch.PREFIX_BYTES :]
-    assert read_by_kafka(b"".join(kafka_batch.write_batch(kept, None))) == EXPECTED
+    assert read_by_kafka(b"".join(kafka_batch.encode_stored_batch(kept, None))) == EXPECTED
     found = decode_records(kept.header, kept.records)
     for record, (_, at_ms, key, value, headers) in zip(found, EXPECTED, strict=True):
         assert (record.key if record.HasField("key") else None) == key
@@ -88,7 +88,7 @@ def test_grpc_batch_is_readable_by_a_kafka_client():
     )
     kept = stored(made, base_offset=5)
     record_set = types_pb2.RecordSet(records=decode_records(kept.header, kept.records))
-    assert read_by_kafka(b"".join(kafka_batch.write_batch(kept, record_set))) == EXPECTED
+    assert read_by_kafka(b"".join(kafka_batch.encode_stored_batch(kept, record_set))) == EXPECTED
 
 
 def test_kafka_batch_header_keeps_producer_id_epoch_and_sequence():
@@ -100,8 +100,8 @@ def test_kafka_batch_header_keeps_producer_id_epoch_and_sequence():
 def test_transaction_marker_is_a_valid_kafka_control_batch(commit):
     end = transaction_marker(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
     found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
-    merge_header(end.header_bytes, into=found.header)
-    batch = MemoryRecords(b"".join(kafka_batch.write_batch(found, None))).next_batch()
+    parse_stored_header_into(end.header_bytes, into=found.header)
+    batch = MemoryRecords(b"".join(kafka_batch.encode_stored_batch(found, None))).next_batch()
     assert batch.validate_crc()
     assert (batch.is_control_batch, batch.is_transactional, batch.producer_id, batch.producer_epoch) == (
         True, True, 7, 3,
@@ -172,7 +172,7 @@ def test_log_append_time_replaces_record_timestamps():
     for batch in (kafka_batch.read_batch(batch_of("lz4")), make_batch([types_pb2.Record(value=b"v", timestamp_ms=5)])):
         found = stored(batch)
         records = (
-            None if batch.header.codec == types_pb2.CODEC_KAFKA else open_record_set(batch.header, batch.records)[0]
+            None if batch.header.codec == types_pb2.CODEC_KAFKA else decode_record_set(batch.header, batch.records)[0]
         )
-        written = b"".join(kafka_batch.write_batch(found, records, by_log=True))
+        written = b"".join(kafka_batch.encode_stored_batch(found, records, by_log=True))
         assert {record[1] for record in read_by_kafka(written)} == {found.append_time_ms}

@@ -80,9 +80,9 @@ def test_simulator_ownership_check_flags_reads_by_a_member_with_a_stale_assignme
 ) -> None:
     history.note_assignment("b", 3, P)
     history.note_assignment("a", 2, P)
-    history.note_returned("b", P, 0)
+    history.note_record_delivered("b", P, 0)
     assert not group_owners(told).count
-    history.note_returned("a", P, 0)
+    history.note_record_delivered("a", P, 0)
     assert re.search(r": a received records at .* without owning the partition", group_owners(told).violations[0])
 
 

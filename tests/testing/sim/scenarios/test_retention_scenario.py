@@ -13,7 +13,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.partition import log_maintenance
 from raftmq.node.partition.log_maintenance import Retention
 from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step, draw
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault, draw
 from raftmq.testing.sim.simulation import Result, run_plan
 from tests.mutants.replicas import trim_what_is_kept_for_ever
 from tests.testing.sim import expect_clean
@@ -32,7 +32,7 @@ def dense(seed: int) -> Plan:
     """Return a plan with three nodes that retain 300 bytes and send one record at a time. One of them is
     usually down."""
     steps = [
-        Step(200_000 + number * 260_000, kind, 220_000, (seed * 7 + number, number, number))
+        ScheduledFault(200_000 + number * 260_000, kind, 220_000, (seed * 7 + number, number, number))
         for number, kind in enumerate(ABSENCES)
     ]
     return replace(small_plan(seed), safety=2_400_000, retention=FORGETFUL, steps=steps)
@@ -64,7 +64,7 @@ def test_simulation_seeds_cover_size_based_age_based_and_unlimited_retention() -
     plans = [draw(seed).retention for seed in range(200)]
     assert sum(plan.size_bytes > 0 for plan in plans) > 30
     assert sum(plan.age_ms > 0 for plan in plans) > 5
-    assert sum(not plan.forgets for plan in plans) > 100
+    assert sum(not plan.removes_records for plan in plans) > 100
 
 
 # -- bugs, put back ----------------------------------------------------------------------------------------------------

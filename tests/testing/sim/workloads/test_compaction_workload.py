@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step, draw
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault, draw
 from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.workloads.compaction_workload import CompactionPlan
 from tests.mutants import compaction as bugs
@@ -22,7 +22,7 @@ SECOND = 1_000_000
 def compacted(seed: int, delete_retention_ms: int) -> Plan:
     """A few keys change in transactions, and a node is down for longer than the others wait for it."""
     keys = CompactionPlan(5, 0.3, delete_retention_ms, pause_ms=20.0, look_ms=40, in_transactions=True)
-    steps = [Step(200_000, ("kill", "power")[seed % 2], 600_000, (seed, 0, 0))]
+    steps = [ScheduledFault(200_000, ("kill", "power")[seed % 2], 600_000, (seed, 0, 0))]
     return replace(small_plan(seed), safety=3 * SECOND // 2, compaction=keys, steps=steps)
 
 

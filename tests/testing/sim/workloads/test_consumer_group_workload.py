@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, Life
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step, draw
+from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, MemberLifetime
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault, draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from tests.testing.sim import expect_clean
 from tests.testing.sim.exhaustive_scenarios import small_plan
@@ -20,11 +20,11 @@ GROUP = GroupPlan(
     process_ms=2.0, max_bytes=200, partitions=1, grace_ms=1_000, reclaim_bytes=400, trim_ms=100, is_timely=True,
     is_primed=True,
     lives=(
-        Life(0, 3 * SECOND, "stay", oversleeps=2 * SECOND),
-        Life(0, 3 * SECOND, "stay", instance="named"),
-        Life(SECOND // 10, SECOND, "kill"),
-        Life(SECOND, 2 * SECOND, "leave", instance="named"),
-        Life(2 * SECOND, 2 * SECOND, "leave"),
+        MemberLifetime(0, 3 * SECOND, "stay", oversleeps=2 * SECOND),
+        MemberLifetime(0, 3 * SECOND, "stay", instance="named"),
+        MemberLifetime(SECOND // 10, SECOND, "kill"),
+        MemberLifetime(SECOND, 2 * SECOND, "leave", instance="named"),
+        MemberLifetime(2 * SECOND, 2 * SECOND, "leave"),
     ),
 )  # fmt: skip
 
@@ -32,7 +32,9 @@ GROUP = GroupPlan(
 def crowded(seed: int) -> Plan:
     """Return a plan with three nodes, one of which is usually down, and members that join, leave and stall."""
     down = [
-        Step(200_000 + number * 400_000, ("isolate", "kill", "power")[number % 3], 300_000, (seed + number, number, 0))
+        ScheduledFault(
+            200_000 + number * 400_000, ("isolate", "kill", "power")[number % 3], 300_000, (seed + number, number, 0)
+        )
         for number in range(8)
     ]
     small = small_plan(seed)

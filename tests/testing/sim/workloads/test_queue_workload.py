@@ -17,7 +17,7 @@ from raftmq.client.types import Acks
 from raftmq.core.partition.queues import command_handlers
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.settings import OverflowPolicy
-from raftmq.testing.sim.scenarios.retention_scenario import POLICIES, DepthPlan
+from raftmq.testing.sim.scenarios.retention_scenario import POLICIES, BacklogLimitPlan
 from raftmq.testing.sim.scenarios.scenario_generator import Plan, draw
 from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.workloads.ack_publish_workload import ResultPlan
@@ -116,7 +116,7 @@ def depth_limited_plan(seed: int, overflow: OverflowPolicy) -> Plan:
     """Return a dense queue plan whose topic has room for only a few records."""
     plan = dense(seed, ordered_by_key=False, retention="log")
     queues = [replace(queue, work_ms=40.0, tending=("redrive",)) for queue in plan.queues]
-    return replace(plan, queues=queues, depth=DepthPlan("t0", overflow, max_records=10))
+    return replace(plan, queues=queues, depth=BacklogLimitPlan("t0", overflow, max_records=10))
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ import pytest
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.node_components import NodeParts
-from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step, draw
-from raftmq.testing.sim.scenarios.transaction_scenario import ORDERS, TransactionPlan, UserLife
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault, draw
+from raftmq.testing.sim.scenarios.transaction_scenario import ORDERS, ProducerLifetime, TransactionPlan
 from raftmq.testing.sim.simulation import Result, run_plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.mutants import transactions as bugs
@@ -25,12 +25,12 @@ SECOND = 1_000_000
 USING = TransactionPlan(
     coordinators=1, limit_ms=1_000, writes=3, commits=0.7, repeats=0.3, pause_ms=1.0, timeout_ms=400,
     lives=(
-        UserLife("id-0", 0, SECOND // 2, "kill"),
-        UserLife("id-0", 300_000, SECOND, "kill", nap=(400_000, 600_000)),
-        UserLife("id-0", 700_000, 2 * SECOND, "stay", fights=True),
-        UserLife("id-1", 0, SECOND, "kill", keeps_epoch=True),
-        UserLife("id-1", 800_000, 2 * SECOND, "leave", keeps_epoch=True),
-        UserLife("id-2", 500_000, 1_400_000, "kill"),
+        ProducerLifetime("id-0", 0, SECOND // 2, "kill"),
+        ProducerLifetime("id-0", 300_000, SECOND, "kill", nap=(400_000, 600_000)),
+        ProducerLifetime("id-0", 700_000, 2 * SECOND, "stay", fights=True),
+        ProducerLifetime("id-1", 0, SECOND, "kill", keeps_epoch=True),
+        ProducerLifetime("id-1", 800_000, 2 * SECOND, "leave", keeps_epoch=True),
+        ProducerLifetime("id-2", 500_000, 1_400_000, "kill"),
     ),
 )  # fmt: skip
 DOWN = ("kill", "isolate", "power", "transfer", "deposed")
@@ -40,10 +40,12 @@ def crowded(seed: int) -> Plan:
     """Return a plan with three nodes, one of which is usually down, and producers that start, die, stall and fence each
     other."""
     steps = [
-        Step(150_000 + number * 350_000, DOWN[(seed + number) % len(DOWN)], 300_000, (seed * 7 + number, number, 0))
+        ScheduledFault(
+            150_000 + number * 350_000, DOWN[(seed + number) % len(DOWN)], 300_000, (seed * 7 + number, number, 0)
+        )
         for number in range(5)
     ]
-    steps += [Step(at, "orphaned_end", seed * 20_000, (seed, 0, 0)) for at in (100_000, 600_000, 1_700_000)]
+    steps += [ScheduledFault(at, "orphaned_end", seed * 20_000, (seed, 0, 0)) for at in (100_000, 600_000, 1_700_000)]
     small = small_plan(seed)
     producers = [replace(small.producers[0], topic=ORDERS, partitions=2, pause_ms=100.0)]
     return replace(
@@ -70,8 +72,14 @@ def test_transactions_stay_atomic_and_finish_despite_crashes() -> None:
 
 def billing(seed: int) -> Plan:
     """Billing clients, one of which keeps its epoch, run while transaction ends arrive late and a node is down."""
-    lives = UserLife("id-0", 0, SECOND, "stay", keeps_epoch=True), UserLife("id-1", 0, SECOND // 2, "kill")
-    steps = [Step(0, "late_ends", 60_000, (seed, 0, 0)), Step(600_000, DOWN[seed % len(DOWN)], 200_000, (seed, 1, 0))]
+    lives = (
+        ProducerLifetime("id-0", 0, SECOND, "stay", keeps_epoch=True),
+        ProducerLifetime("id-1", 0, SECOND // 2, "kill"),
+    )
+    steps = [
+        ScheduledFault(0, "late_ends", 60_000, (seed, 0, 0)),
+        ScheduledFault(600_000, DOWN[seed % len(DOWN)], 200_000, (seed, 1, 0)),
+    ]
     using = replace(USING, lives=lives, lease_ms=200, commits=0.6)
     return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
 

@@ -7,19 +7,19 @@ from random import Random
 
 import pytest
 
-from raftmq.testing.sim.world.process import Agenda, Process, SimClock
+from raftmq.testing.sim.world.process import EventQueue, Process, SimClock
 
 
-def process(agenda: Agenda, name: str = "p") -> Process:
+def process(agenda: EventQueue, name: str = "p") -> Process:
     return Process(agenda, name, SimClock(agenda, 5_000_000), Random(1))
 
 
-def run(agenda: Agenda, until_s: float = 100.0) -> None:
+def run(agenda: EventQueue, until_s: float = 100.0) -> None:
     agenda.run(int(until_s * 1_000_000), lambda: False)
 
 
 def test_simulated_sleep_advances_virtual_time() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
 
     async def sleeper() -> float:
@@ -33,7 +33,7 @@ def test_simulated_sleep_advances_virtual_time() -> None:
 
 
 def test_simulated_timers_run_by_deadline_then_creation_order() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
     order: list[int] = []
     for number, delay in enumerate((0.2, 0.1, 0.2, 0.1)):
@@ -43,7 +43,7 @@ def test_simulated_timers_run_by_deadline_then_creation_order() -> None:
 
 
 def test_simulated_loop_supports_timeouts_locks_gather_and_to_thread() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
 
     async def late() -> None:
@@ -71,7 +71,7 @@ def test_simulated_loop_supports_timeouts_locks_gather_and_to_thread() -> None:
 
 
 def test_simulated_process_runs_its_timers_late_after_a_pause_and_runs_no_cleanup_when_killed() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     stopped = process(agenda)
     killed = process(agenda)
     happened: list[str] = []
@@ -96,18 +96,18 @@ def test_simulated_process_runs_its_timers_late_after_a_pause_and_runs_no_cleanu
 
 
 def test_simulated_timers_follow_the_clock_rate() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     slow = process(agenda)
     slow.clock.set_rate(500)
     fired: list[int] = []
     slow.loop.call_later(1.0, lambda: fired.append(agenda.now))
-    slow.rearm()
+    slow.reschedule_timer()
     run(agenda)
     assert fired == [pytest.approx(2_000_000, abs=1_000)]
 
 
 def test_wall_clock_jump_leaves_the_monotonic_clock_unchanged() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     clock = SimClock(agenda, 0)
     before = clock.wall_ms()
     clock.jump_wall(-3_600_000)
@@ -116,7 +116,7 @@ def test_wall_clock_jump_leaves_the_monotonic_clock_unchanged() -> None:
 
 
 def test_simulated_loop_records_callback_exceptions() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
     one.loop.call_soon(lambda: 1 // 0)
     run(agenda)
@@ -124,7 +124,7 @@ def test_simulated_loop_records_callback_exceptions() -> None:
 
 
 def test_timer_below_the_clock_resolution_still_advances_time() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
     seen: list[int] = []
 
@@ -139,7 +139,7 @@ def test_timer_below_the_clock_resolution_still_advances_time() -> None:
 
 
 def test_simulator_detects_a_spinning_event_loop() -> None:
-    agenda = Agenda()
+    agenda = EventQueue()
     one = process(agenda)
 
     def forever() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.network import CutMode
 from tests.support.protocols.simulated import NODES, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -33,7 +33,7 @@ def test_simulated_node_kill_or_link_cut_resets_client_connections_and_refuses_n
             if fault == "kill":
                 cluster.sim.agenda.after(0, cluster.sim.nodes[1].kill)
             else:
-                cluster.sim.network.cut(cluster.process.number, 1, Cut.DROP)
+                cluster.sim.network.cut(cluster.process.number, 1, CutMode.DROP)
             with pytest.raises(ConnectionResetError):
                 await amqp.declare("orders")
         with pytest.raises(ConnectionRefusedError):

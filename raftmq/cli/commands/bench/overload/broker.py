@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from raftmq.testing.load.client import LOAD_USER, Client, Protocol
 from raftmq.testing.load.connections.amqp import AmqpConnection
-from raftmq.testing.load.connections.base import Address, Queue, Tally
+from raftmq.testing.load.connections.base import Address, Queue, TrafficCounts
 from raftmq.testing.load.connections.sqs import SqsConnection
 from raftmq.testing.load.tasks import run_all
 from raftmq.testing.load.traffic import Batch, Traffic
@@ -37,23 +37,25 @@ class Broker(ABC):
         """Write a backlog."""
 
     @abstractmethod
-    async def read_back(self, queues: Sequence[Queue], tally: Tally) -> None:
+    async def read_back(self, queues: Sequence[Queue], tally: TrafficCounts) -> None:
         """Read the messages that `queues` still have into `tally`."""
 
-    async def mark_terms(self) -> None:  # noqa: B027  not every broker shows its elections
+    async def start_counting_elections(self) -> None:  # noqa: B027  not every broker shows its elections
         """Begin to count elections."""
 
     async def count_elections(self) -> int | None:
-        """Return the number of elections since `mark_terms` that no fault caused, or None if it is unknown."""
+        """Return the number of elections since `start_counting_elections` that no fault caused, or None if it is
+        unknown.
+        """
         return None
 
-    async def _declare(self, name: str, count: int) -> list[Queue]:
+    async def _declare_queues(self, name: str, count: int) -> list[Queue]:
         """Create AMQP or SQS queues through each node in turn, which makes that node their leader."""
         addresses = self.addresses
         queues = [Queue(f"{name}-{number}", 0, addresses[number % len(addresses)]) for number in range(count)]
 
         async def declare(portion: Sequence[Queue]) -> None:
-            client = Client(self.protocol, LOAD_USER, Tally())
+            client = Client(self.protocol, LOAD_USER, TrafficCounts())
             try:
                 for queue in portion:
                     connection = await client.connection(queue.address)

@@ -19,7 +19,7 @@ from raftmq.cli.commands.bench.overload import report
 from raftmq.cli.commands.bench.overload.cell import measure
 from raftmq.cli.commands.bench.overload.external_broker import external_broker
 from raftmq.cli.commands.bench.overload.own_cluster import PORTS, run_own_cluster
-from raftmq.cli.commands.bench.overload.report import Cell
+from raftmq.cli.commands.bench.overload.report import ScenarioResult
 from raftmq.cli.commands.bench.overload.scenarios import Scenario, skip_reason
 from raftmq.cli.commands.bench.target_cluster import new_folder
 from raftmq.cli.commands.rabbitmq import amqp_consumer
@@ -103,20 +103,20 @@ def overload(
         if not Path(f"/proc/{pid}").exists():
             raise typer.BadParameter(f"no process has the id {pid}", param_hint="--pid")
     cells = [
-        Cell(protocol, scenario, skip_reason(protocol, scenario, is_external=bool(external)))
+        ScenarioResult(protocol, scenario, skip_reason(protocol, scenario, is_external=bool(external)))
         for protocol in dict.fromkeys(protocols or external or Protocol)
         for scenario in dict.fromkeys(scenarios or Scenario)
     ]
 
     async def command() -> None:
-        _allow_many_connections()
+        _raise_open_file_limit()
         for cell in cells:
             began = time.monotonic()
             if not cell.skipped and external:
                 async with external_broker(cell.protocol, external[cell.protocol], pids or ()) as broker:
                     await measure(cell, broker, is_small=small)
             elif not cell.skipped:
-                await _measure_new_nodes(cell, directory, base_port, is_small=small)
+                await _measure_on_new_cluster(cell, directory, base_port, is_small=small)
             cell.seconds = time.monotonic() - began
             output.print_notice(f"{cell.name}: {' '.join([cell.verdict, *cell.missed_goals])} ({cell.seconds:.0f} s)")
         output.show_result(report.as_json(cells), report.render(cells), as_json=as_json)
@@ -128,7 +128,9 @@ def overload(
     run(command)
 
 
-async def _measure_new_nodes(cell: Cell, directory: Path, base_port: int | None, *, is_small: bool) -> None:
+async def _measure_on_new_cluster(
+    cell: ScenarioResult, directory: Path, base_port: int | None, *, is_small: bool
+) -> None:
     folder = await asyncio.to_thread(new_folder, directory)
     try:
         with_disk_faults = cell.scenario is Scenario.HUNG_DISK
@@ -166,7 +168,7 @@ def _external_addresses(kafka: str | None, amqp: str | None) -> Mapping[Protocol
     return {}
 
 
-def _allow_many_connections() -> None:
+def _raise_open_file_limit() -> None:
     """Raise the limit on open files for this process and for the nodes that it starts."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(_OPEN_FILES, hard)

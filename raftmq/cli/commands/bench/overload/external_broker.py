@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager, suppress
 
 from raftmq.cli import output
 from raftmq.cli.commands.bench.overload.broker import Broker
-from raftmq.testing.load.client import LOAD_USER, Client, Protocol, by_leader
+from raftmq.testing.load.client import LOAD_USER, Client, Protocol, group_queues_by_leader
 from raftmq.testing.load.connections.amqp import AmqpConnection
-from raftmq.testing.load.connections.base import Address, Closed, Queue, Tally
+from raftmq.testing.load.connections.base import Address, Closed, Queue, TrafficCounts
 from raftmq.testing.load.connections.kafka import KafkaConnection
 from raftmq.testing.load.tasks import run_all, run_in_background, wait_or_cancel
 from raftmq.testing.load.traffic import Batch, Traffic
@@ -26,33 +26,33 @@ _DELETE_SECONDS = 180.0
 class ExternalBroker(Broker):
     def __init__(self, protocol: Protocol, addresses: Sequence[Address], pids: Sequence[int]) -> None:
         super().__init__(protocol, addresses, pids)
-        self._admin = Client(protocol, LOAD_USER, Tally())
-        self._created: list[str] = []
+        self._admin = Client(protocol, LOAD_USER, TrafficCounts())
+        self._created_queue_names: list[str] = []
 
     async def create(self, name: str, count: int) -> list[Queue]:
         connection = await self._admin.connection(self.addresses[0])
         if not isinstance(connection, KafkaConnection):
-            self._created += [f"{name}-{number}" for number in range(count)]
-            return await self._declare(name, count)
-        self._created.append(name)
+            self._created_queue_names += [f"{name}-{number}" for number in range(count)]
+            return await self._declare_queues(name, count)
+        self._created_queue_names.append(name)
         await connection.create(name, count, min(3, len(self.addresses)))
         while len(leaders := await connection.leaders(name)) < count:  # noqa: ASYNC110  Kafka has no event for this
             await asyncio.sleep(0.2)
         queues = [Queue(name, partition, address) for partition, address in sorted(leaders.items())]
         # Kafka names the leaders before they have created their logs.
-        for address, led in by_leader(queues).items():
+        for address, led in group_queues_by_leader(queues).items():
             leader = await self._admin.connection(address)
             assert isinstance(leader, KafkaConnection)
-            while not await leader.serves(led):  # noqa: ASYNC110
+            while not await leader.can_fetch_partitions(led):  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
         return queues
 
     async def fill(self, traffic: Traffic, batches: Sequence[Batch]) -> None:
         await traffic.send(batches, _FILL_IN_FLIGHT)
 
-    async def read_back(self, queues: Sequence[Queue], tally: Tally) -> None:
+    async def read_back(self, queues: Sequence[Queue], tally: TrafficCounts) -> None:
         readers = min(_READERS, len(queues))
-        read_tally = Tally()
+        read_tally = TrafficCounts()
         missing = tally.acknowledged - tally.read
         clients = [Client(self.protocol, LOAD_USER, read_tally) for _ in range(readers)]
         try:
@@ -72,24 +72,24 @@ class ExternalBroker(Broker):
                 client.close()
 
     async def delete_all(self) -> None:
-        remaining = iter(self._created.copy())
+        remaining = iter(self._created_queue_names.copy())
 
         async def delete() -> None:
-            client = Client(self.protocol, LOAD_USER, Tally())
+            client = Client(self.protocol, LOAD_USER, TrafficCounts())
             try:
                 for name in remaining:
                     connection = await client.connection(self.addresses[0])
                     assert isinstance(connection, AmqpConnection | KafkaConnection)
                     await connection.delete(name)
-                    self._created.remove(name)
+                    self._created_queue_names.remove(name)
             finally:
                 client.close()
 
         self._admin.close()
         with suppress(Closed):
             await wait_or_cancel(_DELETE_SECONDS, run_all(delete() for _ in range(_READERS)))
-        if self._created:
-            output.print_notice(f"some topics or queues could not be deleted, such as {self._created[0]}")
+        if self._created_queue_names:
+            output.print_notice(f"some topics or queues could not be deleted, such as {self._created_queue_names[0]}")
 
 
 @asynccontextmanager

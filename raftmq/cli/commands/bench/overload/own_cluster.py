@@ -22,10 +22,10 @@ from raftmq.config.models import Limits
 from raftmq.settings import QueueSettings
 from raftmq.testing import cluster_launcher, statistics
 from raftmq.testing.chaos import shim
-from raftmq.testing.chaos.topology import Launcher
+from raftmq.testing.chaos.topology import LaunchScript
 from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import CONNECTIONS, Protocol
-from raftmq.testing.load.connections.base import WORKER_GROUP, Address, Queue, Tally
+from raftmq.testing.load.connections.base import WORKER_GROUP, Address, Queue, TrafficCounts
 from raftmq.testing.load.tasks import run_all
 from raftmq.testing.load.traffic import Batch, Traffic
 
@@ -56,8 +56,8 @@ class OwnCluster(Broker):
         self.memory_limit_bytes = MEMORY_BYTES
         self._nodes = nodes
         self._client = client
-        self._shims = shims
-        self._before: list[ReplicaDescription] = []
+        self._disk_fault_shims = shims
+        self._initial_replicas: list[ReplicaDescription] = []
         self._faulty_node: NodeId | None = None
         self._killed_node: NodeId | None = None
 
@@ -66,7 +66,7 @@ class OwnCluster(Broker):
             await self._client.admin.create_topic(name, partitions=count, timeout_ms=int(SETTLE_SECONDS * 1000))
             names = [name]
         else:
-            names = [queue.name for queue in await self._declare(name, count)]
+            names = [queue.name for queue in await self._declare_queues(name, count)]
         topics = [await cluster_launcher.wait_in_sync(self._client, name) for name in names]
         return [queue for topic in topics for queue in self._queues(topic)]
 
@@ -89,7 +89,7 @@ class OwnCluster(Broker):
         def is_led(topic: TopicDescription) -> bool:
             return all(partition.leader not in (None, self._killed_node) for partition in topic.partitions)
 
-        topic = await cluster_launcher.wait_topic(self._client, queue.name, is_led, "has no new leader")
+        topic = await cluster_launcher.wait_for_topic_state(self._client, queue.name, is_led, "has no new leader")
         return self._queues(topic)[queue.partition]
 
     async def fill(self, traffic: Traffic, batches: Sequence[Batch]) -> None:
@@ -102,7 +102,7 @@ class OwnCluster(Broker):
         rerouted = (batch._replace(queue=over_grpc(batch.queue)) for batch in batches)
         await traffic.send(rerouted, _FILL_IN_FLIGHT, Protocol.GRPC)
 
-    async def read_back(self, queues: Sequence[Queue], tally: Tally) -> None:
+    async def read_back(self, queues: Sequence[Queue], tally: TrafficCounts) -> None:
         """Read the topics that store `queues` with gRPC, which is fast and need not wait for leases to end."""
         # The log of a queue shrinks while it is read, which the client would report.
         logging.getLogger("raftmq.client.fetcher").setLevel(logging.ERROR)
@@ -126,9 +126,9 @@ class OwnCluster(Broker):
             # two calls, so each state is read twice.
             for state in 2 * _STATES:
                 if not tally.acknowledged <= tally.read:
-                    await run_all(self._peek(queue, group, state, tally) for queue in queues)
+                    await run_all(self._peek_and_tally(queue, group, state, tally) for queue in queues)
 
-    async def _peek(self, queue: Queue, group: str, state: State, tally: Tally) -> None:
+    async def _peek_and_tally(self, queue: Queue, group: str, state: State, tally: TrafficCounts) -> None:
         offset: int | None = 0
         while offset is not None:
             messages, offset = await self._client.queues.peek(
@@ -138,16 +138,18 @@ class OwnCluster(Broker):
                 if message.value:
                     tally.note_delivery(message.value)
 
-    async def mark_terms(self) -> None:
-        self._before = await self._replicas()
+    async def start_counting_elections(self) -> None:
+        self._initial_replicas = await self._describe_live_replicas()
 
     async def count_elections(self) -> int:
         """Count the terms that have passed in the Raft groups that the faulty node did not lead."""
-        excused = {replica.group_id for replica in self._before if replica.leader == (self._faulty_node or -1)}
-        before = _highest_terms([replica for replica in self._before if replica.group_id not in excused])
-        return statistics.total_increase(before, _highest_terms(await self._replicas()))
+        excused = {
+            replica.group_id for replica in self._initial_replicas if replica.leader == (self._faulty_node or -1)
+        }
+        before = _highest_terms([replica for replica in self._initial_replicas if replica.group_id not in excused])
+        return statistics.total_increase(before, _highest_terms(await self._describe_live_replicas()))
 
-    async def _replicas(self) -> list[ReplicaDescription]:
+    async def _describe_live_replicas(self) -> list[ReplicaDescription]:
         nodes = [node for node in self._nodes.nodes if node != self._killed_node]
         return [replica for node in nodes for replica in await self._client.cluster.list_replicas(node)]
 
@@ -163,7 +165,7 @@ class OwnCluster(Broker):
 
     async def hang_disk(self, address: Address, seconds: float) -> None:
         """Make all syncs of a node wait until `seconds` have passed. Raises CommandError if none did."""
-        cells = self._shims[self._begin_fault(address)]
+        cells = self._disk_fault_shims[self._begin_fault(address)]
         end = time.monotonic() + seconds
         try:
             while (left := end - time.monotonic()) > 0:
@@ -210,7 +212,7 @@ async def run_own_cluster(
     nodes = LocalCluster(config)
     shims = {}
     if with_disk_faults:
-        launcher = Launcher(folder / "launcher", sys.executable)
+        launcher = LaunchScript(folder / "launcher", sys.executable)
         library = await asyncio.to_thread(shim.build, folder)
         for node in nodes.nodes:
             shims[node] = shim.Shim(library, folder / f"{node}.cells")

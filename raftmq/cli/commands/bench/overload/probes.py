@@ -12,10 +12,10 @@ from itertools import count
 from typing import NamedTuple
 
 from raftmq.cli.commands.bench import resource_usage
-from raftmq.cli.commands.bench.load_processes import Signals
+from raftmq.cli.commands.bench.load_processes import ControlChannel
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.load.client import QUIET_USER, Client, Protocol
-from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Queue, Tally
+from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Queue, TrafficCounts
 from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
 
 PAUSE_SECONDS = 0.05
@@ -38,7 +38,7 @@ class Send(NamedTuple):
 
 @dataclass(slots=True)
 class ProbeResults:
-    tally: Tally = field(default_factory=Tally)
+    tally: TrafficCounts = field(default_factory=TrafficCounts)
     sends: list[Send] = field(default_factory=list)
     """The last send may have been unanswered when the probes ended."""
     health_check_cpu_seconds: float | None = None
@@ -63,19 +63,21 @@ class Probes:
     queue: Queue
     health_checks: Mapping[int, Address]
 
-    async def run(self, signals: Signals) -> ProbeResults:
+    async def run(self, signals: ControlChannel) -> ProbeResults:
         results = ProbeResults()
         sends = results.sends
         with closing(Client(self.protocol, QUIET_USER, results.tally)) as client:
             for address in self.health_checks.values():
                 await _check_health(address)  # the first request makes a node import its HTTP server
-            async with run_in_background([self._send_quietly(client, sends)]) as tasks:
+            async with run_in_background([self._run_quiet_client(client, sends)]) as tasks:
                 await poll_until(lambda: len(sends) >= NORMAL_SENDS)
                 usual = statistics.median(send.ended - send.began for send in sends)
                 normal = max(NORMAL_FACTOR * usual, NORMAL_SECONDS_MIN)
                 await signals.wait_for_start()
                 sends.clear()
-                tasks += [asyncio.create_task(_watch(*check, results)) for check in self.health_checks.items()]
+                tasks += [
+                    asyncio.create_task(_watch_node_health(*check, results)) for check in self.health_checks.items()
+                ]
                 await signals.ending.wait()
                 ended = time.monotonic()
 
@@ -91,7 +93,7 @@ class Probes:
                     results.recovery_seconds = RECOVERY_SECONDS_MAX
         return results
 
-    async def _send_quietly(self, client: Client, sends: list[Send]) -> None:
+    async def _run_quiet_client(self, client: Client, sends: list[Send]) -> None:
         for number in count(_FIRST_NUMBER):
             began = time.monotonic()
             try:
@@ -101,7 +103,7 @@ class Probes:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def _watch(pid: int, address: Address, results: ProbeResults) -> None:
+async def _watch_node_health(pid: int, address: Address, results: ProbeResults) -> None:
     """Check a node's health until it exits. A check lasts until it is answered, through any number of connections."""
     with suppress(OSError):
         while True:

@@ -16,7 +16,7 @@ from raftmq.testing.load.client import Protocol
 
 class Goal(NamedTuple):
     measurement: str
-    """The name of a field of `Cell`."""
+    """The name of a field of `ScenarioResult`."""
     heading: str
     limit: float
     format: str
@@ -43,7 +43,7 @@ GOALS = (
 
 
 @dataclass
-class Cell:
+class ScenarioResult:
     """The result of one scenario in one protocol. A measurement is None if it was not made."""
 
     protocol: Protocol
@@ -101,7 +101,7 @@ class Cell:
         return [line for line in lines if line]
 
 
-def as_json(cells: Sequence[Cell]) -> dict[str, object]:
+def as_json(cells: Sequence[ScenarioResult]) -> dict[str, object]:
     return {
         "benchmark": "overload",
         "passed": all(cell.passed for cell in cells),
@@ -110,16 +110,16 @@ def as_json(cells: Sequence[Cell]) -> dict[str, object]:
     }
 
 
-def render(cells: Sequence[Cell]) -> RenderableType:
+def render(cells: Sequence[ScenarioResult]) -> RenderableType:
     columns = ["cell", *(f"#{goal.heading}" for goal in GOALS), "goals"]
     rows = [[cell.name, *(_format_measurement(goal, cell) for goal in GOALS), cell.verdict] for cell in cells]
     table = output.table("raftmq bench overload", columns, [["goal", *map(str, GOALS), ""], *rows], markup=True)
     legend = ["! marks a missed goal.", *(f"{goal.heading}: {goal.meaning}" for goal in GOALS)]
     details = [f"{cell.name}: {line}" for cell in cells for line in cell.details()]
-    return output.stack(table, Text("\n".join(legend), style="dim"), Text("\n" + "\n".join(details)))
+    return output.stack_vertically(table, Text("\n".join(legend), style="dim"), Text("\n" + "\n".join(details)))
 
 
-def _format_measurement(goal: Goal, cell: Cell) -> str:
+def _format_measurement(goal: Goal, cell: ScenarioResult) -> str:
     value = getattr(cell, goal.measurement)
     if value is None:
         return ""

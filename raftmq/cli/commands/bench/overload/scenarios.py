@@ -1,7 +1,7 @@
 """Defines the ways to overload a cluster.
 
-A scenario creates its queues and their backlog, calls `Stage.begin`, applies its load, and returns when its backlog is
-gone or its time is up. All its clients have disconnected by then.
+A scenario creates its queues and their backlog, calls `ScenarioContext.begin`, applies its load, and returns when its
+backlog is gone or its time is up. All its clients have disconnected by then.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from itertools import cycle, islice
 from raftmq.cli.commands.bench.overload.broker import Broker
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
 from raftmq.testing.chaos import shim
-from raftmq.testing.load.client import Client, Protocol, by_leader
-from raftmq.testing.load.connections.base import Address, Closed, LoadConnection, Queue, Tally
+from raftmq.testing.load.client import Client, Protocol, group_queues_by_leader
+from raftmq.testing.load.connections.base import Address, Closed, LoadConnection, Queue, TrafficCounts
 from raftmq.testing.load.tasks import poll_until, run_all, run_in_background, wait_or_cancel
 from raftmq.testing.load.traffic import Batch, Traffic, round_robin_batches
 
@@ -44,7 +44,7 @@ class Scenario(StrEnum):
 
 
 @dataclass
-class Stage:
+class ScenarioContext:
     """What a scenario works with, and what it reports."""
 
     broker: Broker
@@ -89,7 +89,7 @@ class Stage:
         return next(address for address in self.broker.addresses if address not in leaders)
 
 
-async def catch_up(stage: Stage) -> None:
+async def catch_up(stage: ScenarioContext) -> None:
     """Many consumers read a backlog at once. A log has small records, which cost the most to convert, and queues have
     more data than a node has memory.
     """
@@ -106,7 +106,7 @@ async def catch_up(stage: Stage) -> None:
     stage.load = f"{consumers} consumers received {tally.deliveries:,} of {wanted:,} messages"
 
 
-async def burst(stage: Stage) -> None:
+async def burst(stage: ScenarioContext) -> None:
     """One application sends a burst to many queues that have consumers, without waiting for acknowledgements."""
     queues = await stage.create(stage.scale_down(1000))
     batches = [*islice(round_robin_batches(queues, 2, 1000), 30 * len(queues))]
@@ -126,7 +126,7 @@ async def burst(stage: Stage) -> None:
     )
 
 
-async def tenfold(stage: Stage) -> None:
+async def tenfold(stage: ScenarioContext) -> None:
     """Producers find the best throughput in closed loops of several depths, and then offer ten times as much."""
     queues = await stage.create(6)
     traffic = stage.traffic
@@ -136,7 +136,7 @@ async def tenfold(stage: Stage) -> None:
     best = 0.0
     for in_flight in (12, 48, 192):
         async with run_in_background([traffic.send(batches, in_flight)]):
-            best = max(best, (await traffic.rates(stage.seconds / 18, stage.seconds / 6)).acknowledged)
+            best = max(best, (await traffic.measure_rates(stage.seconds / 18, stage.seconds / 6)).acknowledged)
     offered = OVERLOAD_FACTOR * best
     rates = await traffic.offer(batches, offered / batch_messages, stage.seconds * 2 / 3)
     stage.throughput_ratio = rates.acknowledged / best if best else 0.0
@@ -146,7 +146,7 @@ async def tenfold(stage: Stage) -> None:
     )
 
 
-async def large(stage: Stage) -> None:
+async def large(stage: ScenarioContext) -> None:
     """Consumers read batches that expand from a few kilobytes to 16 MB, while producers send the largest messages that
     the protocol allows and, if it has compression, more such batches.
     """
@@ -171,7 +171,7 @@ async def large(stage: Stage) -> None:
     )
 
 
-async def publishers(stage: Stage) -> None:
+async def publishers(stage: ScenarioContext) -> None:
     """Many publishers each send a burst of large messages to one node, together more than it has memory."""
     (queue,) = await stage.create(1)
     traffic = stage.traffic
@@ -196,7 +196,7 @@ async def publishers(stage: Stage) -> None:
         raise TimeoutError(stage.load)
 
 
-async def exchange(stage: Stage) -> None:
+async def exchange(stage: ScenarioContext) -> None:
     """One application keeps thousands of gRPC Publish calls in flight. The quiet client uses that method too."""
     assert isinstance(stage.broker, OwnCluster)
     (queue,) = await stage.create(1)
@@ -209,7 +209,7 @@ async def exchange(stage: Stage) -> None:
     stage.load = f"with {calls:,} calls in flight, {len(stage.traffic.tally.acknowledged):,} were acknowledged"
 
 
-async def stalled(stage: Stage) -> None:
+async def stalled(stage: ScenarioContext) -> None:
     """Consumers ask for a backlog and stop reading their sockets, while a producer goes on."""
     queues = await stage.create(24)
     consumers = stage.scale_down(300)
@@ -218,7 +218,7 @@ async def stalled(stage: Stage) -> None:
     connections: list[LoadConnection] = []
 
     async def stall(client: Client, assigned: Sequence[Queue]) -> None:
-        for address, led in by_leader(assigned).items():
+        for address, led in group_queues_by_leader(assigned).items():
             with suppress(Closed):
                 connection = await client.connection(address)
                 await connection.request_backlog(led)
@@ -237,7 +237,7 @@ async def stalled(stage: Stage) -> None:
     stage.load = f"{consumers} consumers did not read {len(connections)} connections for {stage.seconds:g} s"
 
 
-async def reconnect(stage: Stage) -> None:
+async def reconnect(stage: ScenarioContext) -> None:
     """Many clients connect at once and send a message each. Then all lose their connections, and do so again."""
     queues = await stage.create(6)
     count = stage.scale_down(2000)
@@ -261,7 +261,7 @@ async def reconnect(stage: Stage) -> None:
     )
 
 
-async def dead_node(stage: Stage) -> None:
+async def dead_node(stage: ScenarioContext) -> None:
     """Workers lease a backlog through a node that is then killed. The leases end together, and other workers take over.
 
     That node does not lead their queue, except with Kafka, whose share groups lease only from the leader.
@@ -287,7 +287,7 @@ async def dead_node(stage: Stage) -> None:
         await stage.broker.create_worker_group(queue, lease_seconds)
     await stage.begin()
     expiry = time.monotonic() + lease_seconds
-    held = Tally()
+    held = TrafficCounts()
     with traffic.clients(workers, tally=held) as clients:
         async with run_in_background(client.hold(replace(queue, address=victim), expiry) for client in clients):
             await wait_or_cancel(leasing_seconds, poll_until(lambda: len(held.read) >= messages))
@@ -310,7 +310,7 @@ async def dead_node(stage: Stage) -> None:
     )
 
 
-async def hung_disk(stage: Stage) -> None:
+async def hung_disk(stage: ScenarioContext) -> None:
     """One node's syncs hang, while producers write more than it has memory to the queues that the other nodes lead."""
     assert isinstance(stage.broker, OwnCluster)
     victim = stage.bystander_node()
@@ -326,7 +326,7 @@ async def hung_disk(stage: Stage) -> None:
     )
 
 
-SCENARIOS: Mapping[Scenario, Callable[[Stage], Awaitable[None]]] = {
+SCENARIOS: Mapping[Scenario, Callable[[ScenarioContext], Awaitable[None]]] = {
     Scenario.CATCH_UP: catch_up,
     Scenario.BURST: burst,
     Scenario.TENFOLD: tenfold,
@@ -346,4 +346,4 @@ def skip_reason(protocol: Protocol, scenario: Scenario, *, is_external: bool) ->
         return "it floods a method of gRPC"
     if scenario in (Scenario.DEAD_NODE, Scenario.HUNG_DISK) and is_external:
         return "the benchmark injects faults only into nodes that it starts itself"
-    return shim.why_missing() if scenario is Scenario.HUNG_DISK else None
+    return shim.why_cannot_build() if scenario is Scenario.HUNG_DISK else None
