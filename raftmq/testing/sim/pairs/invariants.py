@@ -123,8 +123,9 @@ class Checks:
     def _check_retention(self) -> None:
         """P3: A reader gets the visible records of the log in order, and nothing else.
 
-        It may miss what compaction can remove, and the start of a partition if a feature removes old records. Nothing
-        removes the start of a topic with ``cleanup_policy=compact``.
+        It may miss what compaction can remove, what an operator gave up after every copy was destroyed, and the start
+        of a partition if a feature removes old records. Nothing removes the start of a topic with
+        ``cleanup_policy=compact``.
         """
         name = "P3 retention"
         features = self._context.features
@@ -136,6 +137,7 @@ class Checks:
         for record in self._live_topic_logs.visible:
             is_removable = self._is_compactable(record) or self._may_be_dropped_by_overflow(record)
             is_removable = is_removable or (may_trim and self._is_trimmed(record))
+            is_removable = is_removable or self._was_given_up(record.message)
             _require(record.message in read_messages or is_removable, name, f"{record} is lost")
 
     def _check_key_value_view(self) -> None:
