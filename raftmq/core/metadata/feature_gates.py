@@ -52,7 +52,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverr
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.streams import is_stream
-from raftmq.core.metadata.users import HeaderSignaturesRequired, KeyEvent, SessionEnded, UserEvent, UserSet
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
 from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostEvent
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
@@ -184,7 +184,7 @@ def required_version(event: Event) -> int:
         return MIRRORS
     if isinstance(event, TopicPromoted | TopicDemoted):
         return FAILBACK
-    if isinstance(event, HeaderSignaturesRequired):
+    if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):
         return DEFAULT_QUEUE_TYPES if isinstance(event, VirtualHostAltered) else VIRTUAL_HOSTS

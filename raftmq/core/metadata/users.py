@@ -74,7 +74,7 @@ class ClusterSecretSet:
 
 
 @frozen
-class HeaderSignaturesRequired:
+class SealsRequired:
     """An event that turns on header signature checks. From then on, the headers that name a new record's sender or a
     dead letter's origin are trusted only if a node has signed them with an HMAC.
 
@@ -107,12 +107,12 @@ class AccessKeyMade:
 
 
 @frozen
-class AccessKeyRevoked:
+class AccessKeyWithdrawn:
     key_id: str
 
 
-KeyEvent = AccessKeyMade | AccessKeyRevoked
-UserEvent = UserSet | UserDeleted | ClusterSecretSet | HeaderSignaturesRequired | SessionEnded | KeyEvent
+KeyEvent = AccessKeyMade | AccessKeyWithdrawn
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | SealsRequired | SessionEnded | KeyEvent
 
 
 @frozen
@@ -190,11 +190,11 @@ def replay_user(users: Users, event: UserEvent) -> Users:
             )
         case AccessKeyMade():
             return replace(users, keys=with_changes(users.keys, {event.key_id: event}))
-        case AccessKeyRevoked(key_id):
+        case AccessKeyWithdrawn(key_id):
             return replace(users, keys=without(users.keys, [key_id]))
         case ClusterSecretSet(secret):
             return replace(users, secret=users.secret or secret)
-        case HeaderSignaturesRequired(since_ms):
+        case SealsRequired(since_ms):
             return replace(users, seals_since_ms=users.seals_since_ms or since_ms)
         case SessionEnded(name, expires_s, now_s):
             ended = {**users.ended, name: tuple(sorted({*users.ended.get(name, ()), expires_s}))[-ENDED_MAX:]}
@@ -303,7 +303,7 @@ def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
     """Revoke an access key. Raises NotFound without quoting the id, in case the caller passed the secret instead."""
     if key_id not in image.users.keys:
         raise NotFound("there is no access key with this id", field="key_id")
-    return [AccessKeyRevoked(key_id)]
+    return [AccessKeyWithdrawn(key_id)]
 
 
 def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> Sequence[UserEvent]:
@@ -321,7 +321,7 @@ def require_header_signatures(image: MetadataImage, secret: bytes, now_ms: int) 
 
     `secret` becomes the cluster secret if there is none yet.
     """
-    return [] if image.users.seals_since_ms else [*set_cluster_secret(image, secret), HeaderSignaturesRequired(now_ms)]
+    return [] if image.users.seals_since_ms else [*set_cluster_secret(image, secret), SealsRequired(now_ms)]
 
 
 def is_local_name(name: str) -> bool:

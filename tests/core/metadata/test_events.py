@@ -49,9 +49,9 @@ from raftmq.core.metadata.exchanges import (
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.core.metadata.users import (
     AccessKeyMade,
-    AccessKeyRevoked,
+    AccessKeyWithdrawn,
     ClusterSecretSet,
-    HeaderSignaturesRequired,
+    SealsRequired,
     SessionEnded,
     UserDeleted,
     UserSet,
@@ -197,9 +197,9 @@ TWO = ReplicaId(NodeId(2), StoreId(8))
         ),
         (UserDeleted("u"), "0a069a03030a0175"),
         (ClusterSecretSet(b"s"), "0a06a203030a0173"),
-        (HeaderSignaturesRequired(5), "0a05d203020805"),
+        (SealsRequired(5), "0a05d203020805"),
         (AccessKeyMade("k", "u", "s", 1), "0a0ec2030b0a016b1201751a01732001"),
-        (AccessKeyRevoked("k"), "0a06ca03030a016b"),
+        (AccessKeyWithdrawn("k"), "0a06ca03030a016b"),
         (ExchangeRelabelled("e", "l"), "0a09c201060a016512016c"),
         (SessionEnded("u", 2, 1), "0a0aaa03070a017510021801"),
         (RulesSet((Rule("u", Resource.GROUP, "g*", 3, 4),)), "0a12ba030f0a0d0a017510021a02672a20032804"),
