@@ -36,7 +36,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
-from raftmq.node.broker.queues.receive import ACKS_MAX
+from raftmq.node.broker.queues.receive import ACKS_MAX, BYTES_MAX
 from raftmq.node.queues.settings import may_acks_unblock_delivery
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, parse_stored_declaration
@@ -114,6 +114,8 @@ class Topic(Outbox[_Item]):
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._is_paced = False
+        self._ready_count = 0
+        """The number of messages that the last lease left ready."""
         """Whether the queue had a length limit when its last batch was formed."""
         self._producer = BatchProducer(context, self._topic_record, self._back_off)
         self._round_robin_counter = 0
@@ -281,16 +283,19 @@ class Topic(Outbox[_Item]):
         request.only_existing_group = True  # a consumer must not bring a deleted queue back
         request.topic_id = self.identity  # this node may not know yet that the queue was replaced
         request.max_wait.FromMilliseconds(wait_ms)
+        if self._ready_count:  # A backlog of large messages must shrink as fast as publishers can add to it.
+            request.max_bytes = BYTES_MAX
         if (group := self._sole_raft_group()) is not None:
             request.partition = 0
             request.attempt_id = attempt
             request.reuse_attempt_id = True
             request.acks.extend(acks[:ACKS_MAX])
-        rest = acks[len(request.acks) :]
+        rest = acks if group is None else acks[ACKS_MAX:]
         late = await self.settle(Settlement.ACK, rest) if rest else 0
         request.topic = self._name
         request.group = GROUP
         response = await self._broker.call(rpc_methods.RECEIVE, request, CALL_MS + wait_ms, group=group)
+        self._ready_count = response.ready
         name = self.declared.name
         seals = self._context.cluster.image.users.seals
         messages = []
@@ -298,7 +303,7 @@ class Topic(Outbox[_Item]):
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        combines_acks = request.HasField("partition")
+        combines_acks = group is not None
         settings = self._queue_group_settings()
         may_delay_acks = combines_acks and settings is not None and not may_acks_unblock_delivery(settings)
         late += len(response.acked.failures)
