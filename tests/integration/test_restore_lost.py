@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -44,9 +43,11 @@ async def test_command_suggested_by_cluster_status_restores_a_lost_segment_from_
         await cluster.start_all()
         await cluster.wait_ready()
         home.done("topic", "create", "orders", "--partitions", "1")
-        for count in (1, 2):  # A late checkpoint would put both into one file.
+        produced = []
+        while not await asyncio.to_thread(all_have_files, 2):
+            assert len(produced) < 20 * len(VALUES), "a segment file has at most 16 MiB"
             home.done("produce", "orders", text="\n".join(VALUES))
-            await until(partial(asyncio.to_thread, all_have_files, count))
+            produced += VALUES
         home.done("backup", "kept")
         for node in cluster.nodes:
             assert await cluster.stop(node)
@@ -57,7 +58,7 @@ async def test_command_suggested_by_cluster_status_restores_a_lost_segment_from_
         command = advice()[1].replace("BACKUP", "kept").split()
         home.done(*command)
         assert home.run(*command).returncode == 1, "nothing is lost any more"
-        read = home.done("consume", "orders", "--from", "earliest", "--max", str(2 * len(VALUES)))
-        assert re.findall(r"\d{4} \d{20}x+", read) == 2 * VALUES
+        read = home.done("consume", "orders", "--from", "earliest", "--max", str(len(produced)))
+        assert re.findall(r"\d{4} \d{20}x+", read) == produced
     finally:
         await end(cluster)

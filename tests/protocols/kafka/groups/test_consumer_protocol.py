@@ -133,7 +133,7 @@ class Clients:
 @pytest.fixture
 async def clients(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
     for module in ("classic_coordinator", "consumer_protocol"):
-        monkeypatch.setattr(f"raftmq.protocols.kafka.{module}.SWITCH_PAUSE_S", 0)
+        monkeypatch.setattr(f"raftmq.protocols.kafka.groups.{module}.SWITCH_PAUSE_S", 0)
     async with running(1) as (node,):
         lead(node)
         clients = Clients(node)
