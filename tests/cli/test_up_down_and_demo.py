@@ -59,6 +59,7 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
     assert "no nodes started by 'raftmq up' are running" in (await raftmq_command("down")).err
+    assert "node 2 is not running" in (await raftmq_command("down", "--node", "2")).err
 
 
 async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_needs_repair(

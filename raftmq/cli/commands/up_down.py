@@ -119,8 +119,10 @@ async def _stop_cluster(config: Path, only: int | None) -> None:
                 f"node {node} is running, but was started with a different configuration file",
                 hint=f"'raftmq down --config {file}' stops it",
             )
-    if not running:
+    if not running and only is None:
         output.print_notice("no nodes started by 'raftmq up' are running")
+    elif not running:
+        output.print_notice(f"node {only} is not running, or was not started by 'raftmq up'")
 
 
 async def _stop_nodes_in_turn(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
