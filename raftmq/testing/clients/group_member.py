@@ -55,7 +55,9 @@ class RecordedOffsetCalls(CoordinatorClient, ABC):
         commit = OffsetCommit(request.member_id, request.member_epoch, offsets, starts)
         with self.record_commit(commit):
             response = await super().call(method, request, **options)
-            commit.refused = {(refusal.topic, refusal.partition): refusal.error.reason for refusal in response.refused}
+            commit.refused = {
+                (rejection.topic, rejection.partition): rejection.error.reason for rejection in response.refused
+            }
             commit.is_doubtful = options["doubt"].is_there
         return response
 

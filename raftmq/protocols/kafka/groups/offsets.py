@@ -179,7 +179,9 @@ class OffsetHandlers:
         is_forwarded = bool(commit.member_id) and not commit.rewind
         try:
             refused = (await session.call(rpc_methods.COMMIT_OFFSETS, commit)).refused
-            backwards = {(refusal.topic, refusal.partition) for refusal in refused if refusal.error.reason == GOES_BACK}
+            backwards = {
+                (rejection.topic, rejection.partition) for rejection in refused if rejection.error.reason == GOES_BACK
+            }
         except PreconditionFailed as error:
             if (commit.member_id and not is_forwarded) or error.reason != GOES_BACK:
                 raise
@@ -197,9 +199,9 @@ class OffsetHandlers:
             )
             await session.call(rpc_methods.RESET_OFFSETS, reset)
         return {
-            (refusal.topic, refusal.partition): _commit_rejection_code(refusal.error.reason, stale)
-            for refusal in refused
-            if commit.member_id or (refusal.topic, refusal.partition) not in backwards
+            (rejection.topic, rejection.partition): _commit_rejection_code(rejection.error.reason, stale)
+            for rejection in refused
+            if commit.member_id or (rejection.topic, rejection.partition) not in backwards
         }
 
     def _check_committer(

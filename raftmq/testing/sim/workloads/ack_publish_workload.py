@@ -157,7 +157,7 @@ class ResultPublisher:
             )
         except RaftmqError as error:
             attempt.in_doubt = doubtful or outcome_of(error) is Outcome.INFO
-            return self._record_refusal(attempt, settlements, error)
+            return self._record_rejection(attempt, settlements, error)
         attempt.in_doubt = doubtful and answer.receipt is None
         if answer.receipt is None:
             return self._handle_duplicate(attempt, settlements, answer.already_processed)
@@ -184,7 +184,7 @@ class ResultPublisher:
         oracle.counts["publications told"] += 1
         oracle.counts["publications told as duplicates"] += receipt.duplicate
 
-    def _record_refusal(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
+    def _record_rejection(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
         oracle = self._task.oracle
         surely_not = outcome_of(error) is Outcome.FAIL
         oracle.counts[f"publication {error.reason}" + ("" if surely_not else " or not")] += 1
