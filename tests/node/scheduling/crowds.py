@@ -168,7 +168,8 @@ class KafkaCrowd(GrpcCrowd):
         async with self.cluster.kafka_requests(1) as kafka:
             member = await self._join(kafka)
             while True:
-                for record in await member.fetch(4, max_wait_ms=5_000):
+                # A fetch that a pause of the node has outlasted gets this error, which Kafka's clients retry.
+                for record in await member.fetch(4, [ErrorCode.NOT_LEADER_OR_FOLLOWER], max_wait_ms=5_000):
                     handle(record.value)
                     await member.acknowledge(record.offset, 1)
 

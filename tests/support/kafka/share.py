@@ -82,13 +82,15 @@ class ShareMember:
         self.session_epoch += not response.error_code
         return response
 
-    async def fetch(self, max_records: int = 100, **fields: Any) -> list[Acquired]:
-        """Acquire records. The request must succeed, and must send exactly the records that it acquires."""
+    async def fetch(self, max_records: int = 100, retriable: Sequence[int] = (), **fields: Any) -> list[Acquired]:
+        """Acquire records. The request must succeed, apart from the error codes `retriable` for a partition, and must
+        send exactly the records that it acquires."""
         response = await self.request(ApiKey.SHARE_FETCH, max_records=max_records, **{"max_wait_ms": 500} | fields)
         assert response.error_code == 0, response
         found = []
         for partition in partitions_of(response):
-            assert (partition.error_code, partition.acknowledge_error_code) == (0, 0), partition
+            assert partition.error_code in (0, *retriable), partition
+            assert partition.acknowledge_error_code == 0, partition
             sent = dict(read_records(SimpleNamespace(records=partition.records, aborted_transactions=())))
             for run in partition.acquired_records:
                 offsets = range(run.first_offset, run.last_offset + 1)
