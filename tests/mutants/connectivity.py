@@ -33,7 +33,7 @@ def relayed_for_ever(patch: Patch) -> None:
     rewrite(patch, PathFinder, "_restore_direct_when_stable", "self._switch_path(peer, DIRECT)", "pass")
 
 
-@mutant(AREA, PROGRESS, "test_repeated_cuts_of_one_link_are_bypassed_before_a_node_falls_out_of_sync")
+@mutant(AREA, PATHS, "test_lossy_link_is_left_at_a_stall_and_not_used_while_it_is_slower_than_the_relay")
 def stalls_start_no_search(patch: Patch) -> None:
     """A link is left only when a connection times out, which on a lossy one may be never."""
     patch.setattr(PathFinder, "on_stall", lambda finder, node: None)

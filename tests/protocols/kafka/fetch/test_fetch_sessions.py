@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftmq.core.records.kafka_batch import split_batches
@@ -63,6 +63,7 @@ STEPS = st.tuples(
 @pytest.mark.quick
 @settings(max_examples=30, deadline=None)
 @given(steps=st.lists(STEPS, min_size=10, max_size=30), version=st.sampled_from([7, 11, 12]))
+@example(steps=[("produce", 0, 0), ("seek", 0, 1), ("fetch", 0, 0), ("seek", 0, 0)], version=11)
 def test_incremental_fetch_session_matches_full_fetches(
     cluster: FrontEndCluster, steps: list[tuple[str, int, int]], version: int
 ) -> None:
