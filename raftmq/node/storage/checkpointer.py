@@ -76,7 +76,7 @@ class Checkpointer:
     ) -> None:
         self._store = store
         self._database = store.database
-        self._pending_moves = store.pending
+        self._pending_work = store.pending
         self._cluster_version = cluster_version
         self._spare_bytes = spare_bytes
         self._on_failure = failed
@@ -135,7 +135,7 @@ class Checkpointer:
         try:
             if self._has_unexplained_bytes():  # An earlier process may have been killed while it migrated.
                 self.mover.examine_all()
-                self._is_due = self._pending_moves.has_removed = True
+                self._is_due = self._pending_work.has_removed = True
             while not self._stopping.is_set():
                 self.work()
                 self._measure_file_sizes()
@@ -162,7 +162,7 @@ class Checkpointer:
                     self._checkpoint()
             with self._postpone_on_error():
                 if (
-                    self._pending_moves.has_removed
+                    self._pending_work.has_removed
                     and time.monotonic() >= self._next_reclaim_s
                     and not self._stopping.is_set()
                 ):
@@ -274,13 +274,13 @@ class Checkpointer:
         began = time.monotonic()
         self._next_reclaim_s = began + RECLAIM_PAUSE_S
         with self._store.write_lock:
-            self._pending_moves.has_removed = False
+            self._pending_work.has_removed = False
         try:
             if self._has_unexplained_bytes():
                 self._database.compact_logs(max(0, self._spare_bytes()) // 2)
             self._database.compact_dropped()
         except StorageExhausted:
-            self._pending_moves.has_removed = True
+            self._pending_work.has_removed = True
             raise
         ended = time.monotonic()
         self._next_reclaim_s = ended + max(RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR * (ended - began))

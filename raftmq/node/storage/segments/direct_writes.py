@@ -36,7 +36,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.storage.segments.appender import Appender, FileStep
 from raftmq.node.storage.segments.catalog import Segments, put_row
-from raftmq.node.storage.segments.writable_logs import WritableLogs
+from raftmq.node.storage.segments.writable_logs import WritableLogs, tail_trim
 
 LOGS_MAX = 4
 """Each log takes a sync of its own, for which the whole write waits. So only this many of a write go to their files."""
@@ -129,11 +129,11 @@ class DirectWriter:
         segment = yield from appender.append(generation, extended, entries)
         segment = appender.sealed_if_full(segment, earlier, APPENDS_PER_FILE * _total_entry_bytes(added))
         end = TrimPoint(LogIndex(segment.next_index), added[-1].next_offset, segment.last_wall_ms)
-        # Range deletions slow down reads, so an empty tail gets an empty range, which only advances its end.
-        begin = end
         if tail:
-            begin = TrimPoint(tail[0].index, tail[0].base_offset, _newest_wall_ms(segments, end))
-        ops: list[WriteOp] = [put_row(generation, segment), TrimBefore(generation, begin, end)]
+            trim = tail_trim(generation, segments, TrimPoint(tail[0].index, tail[0].base_offset, 0), end)
+        else:  # Range deletions slow down reads, so an empty tail gets an empty range, which only advances its end.
+            trim = TrimBefore(generation, end, end)
+        ops: list[WriteOp] = [put_row(generation, segment), trim]
         return _Extension((*earlier, segment), ops, size)
 
     def _read_tail(self, generation: Generation, segments: Segments, added: list[LogEntry]) -> list[LogEntry] | None:
@@ -159,7 +159,3 @@ class DirectWriter:
 
 def _total_entry_bytes(entries: Sequence[LogEntry]) -> int:
     return sum(entry.size for entry in entries)
-
-
-def _newest_wall_ms(segments: Segments, end: TrimPoint) -> int:
-    return min(segments[-1].last_wall_ms, end.wall_ms) if segments else 0

@@ -35,8 +35,8 @@ from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
 from raftmq.node.storage.resource_exhaustion import storage_error
 from raftmq.node.storage.segments.appender import Appender, FileStep, OpenSegment
 from raftmq.node.storage.segments.catalog import Segment, file_name, put_row
-from raftmq.node.storage.segments.store import SegmentedStore, tail_trim
-from raftmq.node.storage.segments.writable_logs import Move
+from raftmq.node.storage.segments.store import SegmentedStore
+from raftmq.node.storage.segments.writable_logs import Move, tail_trim
 
 
 class TailMover:
@@ -52,7 +52,7 @@ class TailMover:
         self._database = store.database
         self._files = store.files
         self._sizes = store.sizes
-        self._pending_moves = store.pending
+        self._pending_work = store.pending
         self._tail_bytes = store.database.tail_sizes.of
         self._appender = Appender(store)
         self.moved_bytes = 0
@@ -119,7 +119,7 @@ class TailMover:
 
     def _add_unmoved_bytes(self, generation: Generation, size: int) -> None:
         with self._store.write_lock:
-            self._pending_moves.move = None
+            self._pending_work.move = None
             if size:
                 self._tail_bytes[generation] = self._tail_bytes.get(generation, 0) + size
 
@@ -131,7 +131,7 @@ class TailMover:
             with self._store.write_lock:
                 segments = self._store.catalog.get(generation)
                 start = self._appender.tail_start(generation, segments)
-                self._pending_moves.move = Move(generation, start)
+                self._pending_work.move = Move(generation, start)
             extended = self._appender.open_segment(generation, segments)
             used_bytes = 0 if extended is None else extended.segment.length
             room = min(sizes.move_bytes_max, sizes.segment_bytes_max - used_bytes)
@@ -152,9 +152,9 @@ class TailMover:
         first = entries[0]
         last = entries[-1]
         with store.write_lock, store.catalog.lock:
-            assert self._pending_moves.move is not None
-            if self._pending_moves.move.is_cancelled:
-                self._pending_moves.garbage += [file_name(generation, segment.number)] if is_new else []
+            assert self._pending_work.move is not None
+            if self._pending_work.move.is_cancelled:
+                self._pending_work.garbage += [file_name(generation, segment.number)] if is_new else []
                 return False
             segments = store.catalog.get(generation)
             earlier = segments if is_new else segments[:-1]
@@ -166,15 +166,15 @@ class TailMover:
             try:
                 self._database.write([put_row(generation, segment), tail_trim(generation, segments, begin, end)])
             except StorageStalled:
-                self._pending_moves.garbage += [file_name(generation, segment.number)] if is_new else []
+                self._pending_work.garbage += [file_name(generation, segment.number)] if is_new else []
                 raise
             store.catalog.logs[generation] = (*earlier, segment)
-            self._pending_moves.has_removed = True
+            self._pending_work.has_removed = True
         return True
 
     def remove_garbage(self) -> Generator[FileStep, None, None]:
         """Remove the files that the catalog does not list."""
-        pending = self._pending_moves
+        pending = self._pending_work
         with self._store.write_lock:
             names = pending.garbage
             pending.garbage = []

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from raftmq.common.ids import BootCount, Generation, LogIndex, Offset, Term
+from raftmq.common.ids import BootCount, Generation, Term
 from raftmq.node.io_interfaces import (
     DropReplica,
     PutEntries,
@@ -17,7 +17,6 @@ from raftmq.node.io_interfaces import (
     StorageError,
     StoreIdentity,
     TrimBefore,
-    TrimPoint,
     TruncateFrom,
     WriteOp,
 )
@@ -33,7 +32,7 @@ from raftmq.node.storage.segments.catalog import (
 from raftmq.node.storage.segments.direct_writes import DirectWriter
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.sizes import SegmentSizes
-from raftmq.node.storage.segments.writable_logs import TailStore, WritableLogs
+from raftmq.node.storage.segments.writable_logs import TailStore, WritableLogs, tail_trim
 
 _REMOVALS = frozenset({TrimBefore, TruncateFrom, DropReplica})
 
@@ -113,15 +112,6 @@ class SegmentedStore(WritableLogs):
     def close(self) -> None:
         self.reader.forget()
         self.database.close()
-
-
-def tail_trim(generation: Generation, segments: Segments, begin: TrimPoint, end: TrimPoint) -> TrimBefore:
-    """Return the write that removes a log's entries from the database up to `end`. It begins after the `segments` or,
-    if there are none, at `begin`, because overlapping range deletions slow down reads."""
-    if segments:
-        last = segments[-1]
-        begin = TrimPoint(LogIndex(last.next_index), Offset(last.next_offset), min(last.last_wall_ms, end.wall_ms))
-    return TrimBefore(generation, begin, end)
 
 
 class _Batch:

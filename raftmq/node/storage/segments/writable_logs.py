@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Protocol
 
-from raftmq.common.ids import Generation, LogIndex
+from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.io_interfaces import StorageError, StorageExhausted, Store
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, Store, TrimBefore, TrimPoint
+from raftmq.node.storage.segments.catalog import Segments
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.logs import SegmentedLogs, TailReader
 from raftmq.node.storage.segments.sizes import SegmentSizes
@@ -90,3 +91,12 @@ class WritableLogs(SegmentedLogs):
         self.file_numbers = count(database.identity.boot_count << 32)
         self.write_lock = threading.Lock()
         """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""
+
+
+def tail_trim(generation: Generation, segments: Segments, begin: TrimPoint, end: TrimPoint) -> TrimBefore:
+    """Return the write that removes a log's entries from the database up to `end`. It begins after the `segments` or,
+    if there are none, at `begin`, because overlapping range deletions slow down reads."""
+    if segments:
+        last = segments[-1]
+        begin = TrimPoint(LogIndex(last.next_index), Offset(last.next_offset), min(last.last_wall_ms, end.wall_ms))
+    return TrimBefore(generation, begin, end)
