@@ -114,9 +114,9 @@ class Topic(Outbox[_Item]):
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._is_paced = False
+        """Whether the queue had a length limit when its last batch was formed."""
         self._ready_count = 0
         """The number of messages that the last lease left ready."""
-        """Whether the queue had a length limit when its last batch was formed."""
         self._producer = BatchProducer(context, self._topic_record, self._back_off)
         self._round_robin_counter = 0
 

@@ -255,7 +255,7 @@ class SimCluster:
             self.storage_failed(process.node)
 
     def on_restart(self, process: NodeProcess) -> None:
-        self.trace_event(process.name, "starts anew: its disk was put back")
+        self.trace_event(process.name, "starts again: its disk was put back")
         self.agenda.after(0, self._restart_process, process)
 
     def _restart_process(self, process: NodeProcess) -> None:
