@@ -40,6 +40,9 @@ SILENT_CAUSES = (
     "the peer port accepts connections, but no response arrives. Either the process hangs, or the network drops large "
     "packets because of a wrong MTU"
 )
+NOT_IN_CLUSTER = "is running, but is not in this cluster: its data directory may be empty, or belong to another cluster"
+_CALL_FROM_ANOTHER_CLUSTER = "is not in the cluster that the request names"
+"""How a node rejects its peers' calls while it waits to be repaired."""
 PARTITIONS_NAMED = 3
 REDUNDANT = 3
 """The fewest members of a Raft group that tolerates a failure."""
@@ -101,13 +104,19 @@ class ClusterSnapshot:
         return sorted(self.silent.keys() - heard)
 
     @property
+    def foreign_nodes(self) -> list[int]:
+        """The unreachable nodes that reject the calls of this cluster, as a node does after it has lost its disk."""
+        return [node for node in self.unreachable_nodes if _CALL_FROM_ANOTHER_CLUSTER in self.silent[node]]
+
+    @property
     def hanging_nodes(self) -> list[int]:
-        """The nodes of `away` whose peer port accepts connections. They may well be running, so they are not down."""
-        return [node for node in self.unreachable_nodes if self.survey is not None and node in self.survey.hanging]
+        """The unreachable nodes whose peer port accepts connections, but gives no answer. They are not down."""
+        accepting = frozenset[int]() if self.survey is None else self.survey.hanging
+        return [node for node in self.unreachable_nodes if node in accepting and node not in self.foreign_nodes]
 
     @property
     def down(self) -> list[int]:
-        """The nodes that show no sign of life at all."""
+        """The nodes that show no sign of life at all, or run without this cluster's data."""
         return [node for node in self.unreachable_nodes if node not in self.hanging_nodes]
 
     @property
@@ -284,8 +293,10 @@ def _nonfatal_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
     members = {node.info.node_id for node in cluster.nodes}
     outside = [node for node in away if node not in members and cluster.controller is not None]
-    if lost := [node for node in snapshot.down if node not in outside]:
+    foreign = [node for node in snapshot.foreign_nodes if node not in outside]
+    if lost := [node for node in snapshot.down if node not in outside + foreign]:
         yield HealthFinding(f"{snapshot.format_hosts(lost)} down", lost[0], is_urgent=True)
+    yield from (HealthFinding(f"node {node} {NOT_IN_CLUSTER}", node, is_urgent=True) for node in foreign)
     if hanging := [node for node in snapshot.hanging_nodes if node not in outside]:
         yield HealthFinding(f"{snapshot.format_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
     for node in outside:

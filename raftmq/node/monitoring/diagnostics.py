@@ -15,6 +15,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
 from raftmq.health.assessment import (
+    NOT_IN_CLUSTER,
     SILENT_CAUSES,
     ClusterSnapshot,
     Level,
@@ -37,8 +38,6 @@ Subject = Literal["cluster"] | int | tuple[str, int]
 """The whole cluster, a node's id, or a topic and a partition."""
 
 _CHECK_NETWORK = "check the network and firewalls between the nodes, also with large packets", "ping -M do -s 1472 HOST"
-_IN_NO_CLUSTER = "is not in the cluster that the request names"
-"""How a node rejects its peers' calls while it waits to be repaired."""
 
 
 @dataclass(slots=True)
@@ -215,7 +214,8 @@ def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
         steps = [
             ("free disk space, or enlarge the disk", ""),
             (
-                "or find topics whose retention can be shortened, which deletes their oldest records",
+                "or shorten the retention of large topics, which deletes their oldest records; the console's page "
+                "Topics shows their sizes",
                 "raftmq topic list",
             ),
         ]
@@ -284,11 +284,8 @@ def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[
     if number not in snapshot.unreachable_nodes:
         cause = "the node is running and other nodes can reach it, but the node that you are connected to cannot"
         return Explanation(Level.DEGRADED, cause, evidence, [("check the network between the two nodes", "")])
-    if _IN_NO_CLUSTER in why:
-        cause = (
-            "the node is running, but is not in this cluster: its data directory may be empty, or belong to another "
-            "cluster"
-        )
+    if number in snapshot.foreign_nodes:
+        cause = f"the node {NOT_IN_CLUSTER}"
         steps = [
             ("check that the right disk is mounted; its log and its /readyz give the reason", ""),
             ("if its disk is lost, rebuild its replicas from the other nodes", f"raftmq cluster repair-node {number}"),

@@ -99,3 +99,11 @@ def test_node_that_waits_with_an_empty_disk_is_not_said_to_hang() -> None:
     found = diagnostics.explain_node(replace(seen, survey=replace(seen.survey, silent=silent, hanging={2})), 2)
     assert [command for _, command in found.steps if command] == ["raftmq cluster repair-node 2"]
     assert page_for(found.cause).endswith("lost-disk.md")
+
+
+def test_alert_about_a_node_that_waits_with_an_empty_disk_links_to_the_runbook_for_a_lost_disk() -> None:
+    seen = snapshot(2)
+    silent = {2: "node 2 is not in the cluster that the request names"}
+    (alert,) = alerts.node_alerts(replace(seen, survey=replace(seen.survey, silent=silent, hanging={2})))
+    assert "not in this cluster" in alert.title
+    assert "lost-disk.md" in str(alerts.with_runbook(alert))
