@@ -9,6 +9,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import plan_restore, restore_node
+from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.cli.conftest import Command
 from tests.node.backup.cluster import RESTORE_ID, ClusterWithLostDisks, back_up, config, created, running
 from tests.node.storage.whole_disk import make_disk
@@ -25,6 +26,14 @@ async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: 
     document = (await raftmq_command("verify", "data", "--json")).document
     assert document["verdict"] == "sound"
     assert [one["next_index"] for one in document["replicas"]] == [2, 41, 41]
+
+
+async def test_verify_calls_a_data_directory_without_replicas_empty(raftmq_command: Command, tmp_path: Path) -> None:
+    RocksStore(tmp_path / "data", node=NodeId(1)).close()
+    result = await raftmq_command("verify", "data")
+    assert result.code == 0, result.err
+    assert "empty: the directory holds no replicas" in result.out
+    assert "nothing is lost" not in result.out
 
 
 async def test_verify_reports_a_damaged_sync_checkpoint(raftmq_command: Command, tmp_path: Path) -> None:

@@ -99,7 +99,10 @@ def show(report: Report) -> None:
     for finding in report.findings:
         colour = "red" if finding.severity.value == "error" else "dim"
         output.show(f"[{colour}]{finding.severity.value}[/] {escape(finding.place)}: {escape(finding.text)}")
-    if report.has_no_errors:
+    if report.has_no_errors and not report.replicas:
+        advice = "If the node had data, it is lost, or another disk is mounted"
+        output.show(Text(f"empty: the directory holds no replicas. {advice}", style="bold yellow"))
+    elif report.has_no_errors:
         output.show(Text("sound: nothing is lost or damaged", style="bold green"))
     else:
         errors = sum(finding.severity.value == "error" for finding in report.findings)
