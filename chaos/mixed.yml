@@ -3,7 +3,7 @@
 # To begin with more data on each node, add --fill 5GB.
 # To load the nodes to two thirds of what they can carry, add --rate '0.67x max'.
 name: mixed
-shows: All four protocols, transactions, share groups, compaction, retention, tiered storage, backups and a mirror work together under random faults, damage, bursts, upgrades and node operations, and resource usage levels off.
+shows: All four protocols, transactions, share groups, compaction, retention, tiered storage, backups and a mirror work together under random faults, partial partitions, read errors, damage, bursts, upgrades and node operations, and resource usage levels off.
 duration: 10m
 settle: 15s
 cluster: {nodes: 4, partitions: 1}
@@ -43,6 +43,10 @@ faults:
   - {fault: move-replicas, resize: true, repeat: {begin: 170s, end: 10m, lasts: [2s, 6s], pause: [3m, 5m]}}
   - {fault: flip-bit, target: random, repeat: {begin: 180s, end: 10m, lasts: [1s, 2s], pause: [1m, 2m]}}
   - {fault: burst, partitions: 4, repeat: {begin: 190s, end: 10m, lasts: [5s, 10s], pause: [2m, 4m]}}
+  - {fault: cut, shape: one-link, target: leader, repeat: {begin: 200s, end: 10m, lasts: [5s, 12s], pause: [2m, 4m]}}
+  - {fault: cut, shape: bridge, target: leader, repeat: {begin: 230s, end: 10m, lasts: [5s, 12s], pause: [3m, 5m]}}
+  - {fault: read-error, when: run, target: 1, repeat: {begin: 260s, end: 10m, lasts: [11s, 14s], pause: [3m, 5m]}}
+  - {fault: read-error, when: start, target: 2, repeat: {begin: 320s, end: 10m, lasts: [1s, 3s], pause: [4m, 6m]}}
 also: [growth]
 minimum: {faults: 5, repeats_fired: 0.75}
 bounds: {leader_s: 15s, acknowledged_s: 30s}
