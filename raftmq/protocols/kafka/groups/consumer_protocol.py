@@ -5,8 +5,14 @@
 raftmq's own consumers work the same way, so gRPC and KIP-848 members can share a group. A partition gets a new owner
 when the old one has reported its revocation, or its session has expired.
 
-In a request, null means "unchanged". A member that omits its partitions has given up none. Each response contains the
-whole assignment, so a client that loses a response needs only the next one.
+In a request, null means "unchanged". Each response contains the whole assignment, so a client that loses a response
+needs only the next one.
+
+A member that omits its partitions has given up none that a response has announced to it. Unlike Kafka, the coordinator
+can give a partition to a member and revoke it again between two heartbeats. The member then sees no change, and would
+never report that revocation, so its silence counts as the confirmation. That is safe, because it has never read the
+partition. Only this node's responses in its current term are known, so whatever a member owned before counts as
+announced.
 """
 
 from __future__ import annotations
@@ -20,6 +26,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from raftmq.common import rpc_methods
+from raftmq.common.ids import Term
 from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL, protocol_type_of
 from raftmq.core.consumer_groups.group import ConsumerGroup
@@ -78,6 +85,10 @@ class _CachedHeartbeatFields:
     pattern: str
     """The regular expression for further topics, if any."""
     last_seen_at: float
+    term: Term | None
+    """The coordinator's term at the last heartbeat."""
+    announced: set[TopicPartition]
+    """The partitions that the member owns, and may have heard of. Concurrent heartbeats share this set."""
 
 
 class ConsumerHeartbeatHandler:
@@ -117,14 +128,19 @@ class ConsumerHeartbeatHandler:
                 if group is not None and member_id in group.members:
                     self._classic_groups.note_static_member_stopped(name, group.members[member_id])
                 return {"member_id": member_id, "member_epoch": PAUSE}
-            client = self._merge_heartbeat_fields(request, member_id, session)
+            client = self._merge_heartbeat_fields(request, member_id, group, session)
             if request.member_epoch == 0 and group is not None and group.classic is not None:
                 return await _defer_join_of_classic_group(group.classic)
-            beat = _to_heartbeat_request(request, member_id, group, client, session)
+            beat = _to_heartbeat_request(request, member_id, client, session)
             is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
             if is_new or client.pattern or (request.member_epoch == 0 and client.names):
                 beat.topics.extend(await self._subscribed_topics(client, session, request.group_id))
             response = await session.call(rpc_methods.HEARTBEAT, beat, CALL_MS, patient=False)
+            if request.member_epoch != LEAVE:
+                client.announced &= _owned_partitions(self._coordinators.find_group(name), member_id)
+                client.announced |= {
+                    TopicPartition(topic.topic_id, number) for topic in response.assigned for number in topic.partitions
+                }
         except GroupError as error:
             return _error_response(error.code)
         except RaftmqError as error:
@@ -155,7 +171,11 @@ class ConsumerHeartbeatHandler:
         return None
 
     def _merge_heartbeat_fields(
-        self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: KafkaSession
+        self,
+        request: request_types.ConsumerGroupHeartbeat,
+        member_id: str,
+        group: ConsumerGroup | None,
+        session: KafkaSession,
     ) -> _CachedHeartbeatFields:
         """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
 
@@ -163,8 +183,11 @@ class ConsumerHeartbeatHandler:
         replace its successor.
         """
         previous = self._cached_fields_by_member.get(
-            (request.group_id, member_id), _CachedHeartbeatFields("", "", (), "", 0.0)
+            (request.group_id, member_id), _CachedHeartbeatFields("", "", (), "", 0.0, None, set())
         )
+        term = self._coordinators.term(request.group_id)
+        if term != previous.term:
+            previous.announced |= _owned_partitions(group, member_id)
         names = request.subscribed_topic_names
         pattern = request.subscribed_topic_regex
         client = _CachedHeartbeatFields(
@@ -173,6 +196,8 @@ class ConsumerHeartbeatHandler:
             previous.names if names is None else names,
             previous.pattern if pattern is None else pattern,
             asyncio.get_running_loop().time(),
+            term,
+            previous.announced,
         )
         self._cached_fields_by_member[request.group_id, member_id] = client
         return client
@@ -216,7 +241,6 @@ class ConsumerHeartbeatHandler:
 def _to_heartbeat_request(
     request: request_types.ConsumerGroupHeartbeat,
     member_id: str,
-    group: ConsumerGroup | None,
     client: _CachedHeartbeatFields,
     session: KafkaSession,
 ) -> groups_pb2.HeartbeatRequest:
@@ -230,7 +254,7 @@ def _to_heartbeat_request(
         member_epoch=max(request.member_epoch, 0),
         instance_id=client.instance_id,
         rack=request.rack_id or "",
-        owned=_owned_partitions(request, member_id, group),
+        owned=_reported_partitions(request, client),
         leave=request.member_epoch == LEAVE,
         client_id="".join(filter(str.isprintable, session.client_id))[:250],
     )
@@ -245,19 +269,22 @@ def _to_heartbeat_request(
     return beat
 
 
-def _owned_partitions(
-    request: request_types.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
+def _owned_partitions(group: ConsumerGroup | None, member_id: str) -> set[TopicPartition]:
+    """Return the partitions that no other member may read, according to the coordinator's log."""
+    return set() if group is None else {*group.assigned_partitions(member_id), *group.partitions_to_revoke(member_id)}
+
+
+def _reported_partitions(
+    request: request_types.ConsumerGroupHeartbeat, client: _CachedHeartbeatFields
 ) -> Iterable[groups_pb2.TopicPartitions]:
-    """Return the partitions that the member still owns."""
-    keys: Iterable[TopicPartition] = ()
+    """Return the partitions that the member may still be reading."""
+    keys: Iterable[TopicPartition] = client.announced
     if request.topic_partitions is not None:
         keys = (
             TopicPartition(topic.topic_id.int, partition)
             for topic in request.topic_partitions
             for partition in topic.partitions or ()
         )
-    elif group is not None:
-        keys = (*group.assigned_partitions(member_id), *group.partitions_to_revoke(member_id))
     try:
         return [
             groups_pb2.TopicPartitions(topic_id=at, partitions=numbers)

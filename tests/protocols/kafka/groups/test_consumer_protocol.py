@@ -160,6 +160,36 @@ async def test_partition_is_reassigned_only_after_its_owner_revokes_it(clients: 
     assert await committed(clients.node) == {("orders", moving): 7, ("orders", response.assigned[0]): 3}
 
 
+async def revoke_a_partition_that_its_owner_never_heard_of(clients: Clients) -> SimpleNamespace:
+    """Give a partition to member "a" and revoke it for "c", between two of its heartbeats. Return the second one."""
+    await clients.beat("a")
+    second = await clients.beat("b")
+    kept = (await clients.beat("a", second.epoch)).assigned
+    await clients.beat("a", second.epoch, owned=kept)
+    await clients.beat("b", LEAVE)
+    await clients.beat("c")
+    response = await clients.beat("a", second.epoch)
+    assert response.assigned == kept, "the member sees no change, so it will not report its partitions again"
+    return response
+
+
+async def test_member_need_not_revoke_a_partition_that_it_never_heard_of(clients: Clients) -> None:
+    response = await revoke_a_partition_that_its_owner_never_heard_of(clients)
+    await clients.beat("a", response.epoch)
+    assert (await clients.beat("c", response.epoch)).assigned == list({0, 1, 2} - set(response.assigned))
+
+
+async def test_coordinator_of_a_later_term_assumes_that_members_have_heard_of_all_their_partitions(
+    clients: Clients, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node may have told them in between."""
+    response = await revoke_a_partition_that_its_owner_never_heard_of(clients)
+    term = clients.coordinators.term(GROUP)
+    monkeypatch.setattr(clients.coordinators, "term", lambda _: term + 2)
+    await clients.beat("a", response.epoch)
+    assert (await clients.beat("c", response.epoch)).assigned == []
+
+
 async def test_kafka_and_grpc_consumers_share_a_group(clients: Clients) -> None:
     grpc = await join(clients.node, "grpc")
     kafka = await clients.beat("kafka")
