@@ -4,6 +4,7 @@ toolchain or a checkout, and is skipped without it."""
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from tests.support.integration.kafka_suites import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
+FRANZ_GO = "github.com/twmb/franz-go"
 CHECKOUT = "KAFKA_PYTHON_CHECKOUT"
 """Names a checkout of kafka-python's repository: the package comes without these tests."""
 NOT_OFFERED = (
@@ -43,15 +45,32 @@ async def test_kafka_console_tools_run_without_failures(cluster: LocalCluster, t
     assert '"failed": 0' in output
 
 
+async def raise_delivery_limit(go: str, place: Path) -> None:
+    """Use a copy of franz-go whose share groups deliver a record up to 25 times.
+
+    Its suite expects every record to be accepted, but has so many consumers release records and close that one
+    often reaches the default limit of five. A share group then drops it, as Kafka specifies.
+    """
+    source = await run([go, "list", "-m", "-f", "{{.Dir}}", FRANZ_GO], place, GOTOOLCHAIN="local")
+    copy = shutil.copytree(source.strip(), place / "patched")
+    await run(["chmod", "-R", "u+w", str(copy)], place)  # Go's cache is read-only
+    file = copy / "pkg/kgo/share_test.go"
+    lock = '"share.record.lock.duration.ms", "15000",'
+    assert lock in file.read_text()
+    file.write_text(file.read_text().replace(lock, f'{lock} "share.delivery.count.limit", "25",', 1))
+    await run([go, "mod", "edit", "-replace", f"{FRANZ_GO}=./patched"], place, GOTOOLCHAIN="local")
+
+
 async def test_upstream_suite_of_franz_go_passes(cluster: LocalCluster, tmp_path: Path) -> None:
     """Group members join and leave along chains of topics, and each record must arrive once and in order, with and
     without transactions."""
     go = tool("go")
     place = copy_client("franz-go", tmp_path)
     fetch_or_skip([go, "mod", "download"], place, GOTOOLCHAIN="local")
+    await raise_delivery_limit(go, place)
     output = await run(
         [
-            go, "test", "github.com/twmb/franz-go/pkg/kgo", "-v", "-count=1", "-timeout", "15m", "-parallel", "1",
+            go, "test", f"{FRANZ_GO}/pkg/kgo", "-trimpath", "-v", "-count=1", "-timeout", "15m", "-parallel", "1",
             "-run", "^(TestGroupETL|TestGroupSimple|TestShareGroup(ETL|AckOnClose|OffsetsAdmin)|TestTxnEtl)$",
         ],
         place,
