@@ -132,3 +132,14 @@ def test_ld_preload_fault_injector_changes_the_rate_of_the_monotonic_clock(
     elapsed, least, most = map(float, run_with(cells, code).split())
     assert 0.98 * rate * least <= elapsed <= 1.02 * rate * most
     assert cells[shim.RATED] > 0
+
+
+@pytest.mark.parametrize("wait", ["time.sleep(0.05)", "threading.Event().wait(0.05)"])
+def test_timed_wait_does_not_end_early_after_the_clock_has_fallen_behind(cells: Shim, wait: str) -> None:
+    """The kernel compares deadlines with the true clock. Threads that wait for Python's global lock would spin."""
+    cells[shim.CLOCK_RATE_PPM] = -750_000
+    code = (
+        "import threading, time\nraw = lambda: time.clock_gettime(time.CLOCK_MONOTONIC_RAW)\nbegan = raw()\n"
+        f"while raw() < began + 0.1: time.monotonic()\nbegan = raw(); {wait}; print(raw() - began)"
+    )
+    assert float(run_with(cells, code)) >= 0.045

@@ -29,7 +29,9 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <sched.h>
+#include <semaphore.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -387,3 +389,59 @@ time_t time(time_t *out) {
         *out = exact.tv_sec;
     return exact.tv_sec;
 }
+
+/* -- timed waits --
+ *
+ * A process computes deadlines from its own clocks, but the kernel compares them with the true ones. Without this
+ * correction, every wait of a process whose clocks are behind would end at once, and its threads would spin. */
+
+static struct timespec true_deadline(const struct timespec *deadline) {
+    struct timespec corrected = *deadline;
+    if (corrected.tv_sec < INT32_MAX) /* later ones mean "never", and could overflow */
+        add(&corrected, -gained);
+    return corrected;
+}
+
+/* glibc has an obsolete version of its condition variables, which dlsym may return. */
+static void *next_symbol(const char *name) {
+#ifdef __GLIBC__
+    void *current = dlvsym(RTLD_NEXT, name, "GLIBC_2.3.2");
+    if (current)
+        return current;
+#endif
+    return dlsym(RTLD_NEXT, name);
+}
+
+#define CALL_NEXT(name, ...)         \
+    static __typeof__(name) *next;   \
+    if (!next)                       \
+        next = next_symbol(#name);   \
+    return next(__VA_ARGS__)
+
+int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline) {
+    struct timespec until = true_deadline(deadline);
+    CALL_NEXT(pthread_cond_timedwait, condition, mutex, &until);
+}
+
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline) {
+    struct timespec until = true_deadline(deadline);
+    CALL_NEXT(sem_timedwait, semaphore, &until);
+}
+
+int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, struct timespec *left) {
+    struct timespec until = flags & TIMER_ABSTIME ? true_deadline(time) : *time;
+    CALL_NEXT(clock_nanosleep, clock, flags, &until, left);
+}
+
+#if defined(__GLIBC__) && __GLIBC_MINOR__ >= 30
+int pthread_cond_clockwait(pthread_cond_t *condition, pthread_mutex_t *mutex, clockid_t clock,
+                           const struct timespec *deadline) {
+    struct timespec until = true_deadline(deadline);
+    CALL_NEXT(pthread_cond_clockwait, condition, mutex, clock, &until);
+}
+
+int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *deadline) {
+    struct timespec until = true_deadline(deadline);
+    CALL_NEXT(sem_clockwait, semaphore, clock, &until);
+}
+#endif
