@@ -613,7 +613,11 @@ class BitRot(Targeted):
 
 class FlipBit(Targeted):
     """Flips a random bit in a random file of each node, without stopping it. A node that exits after a repair is
-    started again."""
+    started again.
+
+    It spares the table and blob files that RocksDB has just written, until they have parity. That takes about a second,
+    and damage within it counts as the loss of the disk.
+    """
 
     fault: Literal["flip-bit"]
     target: Some = "all"
