@@ -204,6 +204,16 @@ def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_
     assert network.required_silence_s(before) >= 2 * (done_ms or 0) / 1000
 
 
+@pytest.mark.parametrize(
+    ("received", "done_ms", "is_proven"), [(2_047, 203, True), (2_047, 20, False), (0, 900, False)]
+)
+def test_probe_that_the_server_ends_proves_a_bandwidth_limit_by_the_bytes_that_arrived(received, done_ms, is_proven):
+    fault = SimpleNamespace(plan=SimpleNamespace(toxic="bandwidth", attributes={"rate": 20}))
+    before = proxy_probe.ProbeObservation(answered_ms=10, done_ms=10, bytes=34_000)
+    during = proxy_probe.ProbeObservation(answered_ms=done_ms, done_ms=done_ms, bytes=received, ended="closed")
+    assert network.DegradeLinkFault._shows_effect(fault, before, during) is is_proven
+
+
 @pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 10_000_000}), ("latency", {"latency": 1})])
 def test_slower_probe_does_not_prove_a_toxic_that_is_too_weak_to_be_its_cause(toxic, attributes):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))

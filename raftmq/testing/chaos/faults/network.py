@@ -312,7 +312,9 @@ class DegradeLinkFault(ProxyFault[Disturb]):
                 return no_longer_finishes or during.reads > max(before.reads, min(slices / 4, SLICED_READS))
             case "bandwidth":
                 # A busy machine also delays a probe, so the delay must come near the time that the rate implies.
-                transfer_ms = before.bytes / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
+                # gRPC's server answers only the pings of its first read, and then closes the connection as abusive.
+                size = during.bytes if during.ended else before.bytes
+                transfer_ms = size / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
                 if before.done_ms is None or transfer_ms <= before.done_ms:
                     return False
                 return during.done_ms is None or during.done_ms > max(before.done_ms + SLOWER_MS, transfer_ms / 2)
