@@ -1,4 +1,4 @@
-"""The fault ``flip-bit`` damages only what a node promises to repair by itself."""
+"""The fault ``flip-bit`` damages only what a node promises to repair automatically."""
 
 from __future__ import annotations
 
