@@ -46,9 +46,16 @@ def describe_port_owner(port: int) -> str | None:
         if not process.name.isdecimal():
             continue
         with suppress(OSError):  # the process has ended meanwhile, or is another user's
-            if any(os.readlink(link) in sockets for link in (process / "fd").iterdir()):
+            if any(_read_link(link) in sockets for link in (process / "fd").iterdir()):
                 return f"pid {process.name} ({command_line(int(process.name))})"
     return None
+
+
+def _read_link(link: Path) -> str:
+    try:
+        return os.readlink(link)
+    except FileNotFoundError:  # the process has just closed this descriptor, and may still have others
+        return ""
 
 
 def command_line(pid: int) -> str:
