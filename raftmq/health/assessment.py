@@ -112,12 +112,12 @@ class ClusterSnapshot:
     def hanging_nodes(self) -> list[int]:
         """The unreachable nodes whose peer port accepts connections, but gives no answer. They are not down."""
         accepting = frozenset[int]() if self.survey is None else self.survey.hanging
-        return [node for node in self.unreachable_nodes if node in accepting and node not in self.foreign_nodes]
+        return sorted(accepting.intersection(self.unreachable_nodes).difference(self.foreign_nodes))
 
     @property
     def down(self) -> list[int]:
         """The nodes that show no sign of life at all, or run without this cluster's data."""
-        return [node for node in self.unreachable_nodes if node not in self.hanging_nodes]
+        return sorted(set(self.unreachable_nodes).difference(self.hanging_nodes))
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
