@@ -82,7 +82,7 @@ async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_n
         shutil.rmtree(cluster_file.parent / "data/n3")
         again = await raftmq_command("up", "-d")
         assert (again.code, "run 'raftmq cluster repair-node 3'" in again.err) == (1, True), again.err
-        assert again.out.startswith("degraded: node 3 down")
+        assert again.out.startswith("degraded: node 3 is running, but is not in this cluster")
         assert (await raftmq_command("cluster", "repair-node", "3")).code == 0
         assert "all nodes are already running" in (await raftmq_command("up", "-d")).err
     finally:
