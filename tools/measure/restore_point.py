@@ -19,7 +19,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import NewRecord, connect
 from raftmq.testing import seaweedfs
 from raftmq.testing.cluster_launcher import HOST, configuration, free_ports, running_cluster, wait_in_sync
-from tools.measure_tiering import proxy
+from tools.measure.tiering import proxy
 
 PARTITIONS = 1_000
 CHANGED_PARTITIONS = 10

@@ -1,6 +1,6 @@
 """Measures a tiered topic against an untiered one, with local nodes and a local SeaweedFS.
 
-Run ``python -m tools.measure_tiering``. A proxy delays each request to the store by 50 ms, and counts the requests.
+Run ``python -m tools.measure.tiering``. A proxy delays each request to the store by 50 ms, and counts the requests.
 """
 
 from __future__ import annotations
