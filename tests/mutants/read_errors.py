@@ -8,6 +8,8 @@ from raftmq.node.backup.bucket import expiry
 from raftmq.node.backup.bucket.expiry import ChainExpiry
 from raftmq.node.replica import recovery
 from raftmq.node.replica.repair.copies import EntryCopyExchange
+from raftmq.node.replica.repair.read_error_recovery import ReadErrorRecovery
+from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.storage import data_directory, startup_verification
 from raftmq.node.storage.parity import codec
 from raftmq.node.storage.parity import files as parity_files
@@ -22,6 +24,7 @@ AREA = "read errors"
 PARITY = "tests/node/storage/parity/test_files.py"
 FILES = "tests/node/storage/segments/test_rewriting.py"
 REPAIRS = "tests/node/replica/test_repair.py"
+DATABASE = "tests/node/replica/test_read_errors.py"
 START = (
     "tests/node/storage/test_data_directory.py",
     "test_read_error_during_a_start_leaves_the_sync_checkpoint_as_it_is",
@@ -127,6 +130,24 @@ def recovery_plan_hides_unreadable_copies(patch: Patch) -> None:
     @instead(patch, recovery, "committed_end_offset")
     def known_end(original, *arguments):
         return original(*arguments) or 0
+
+
+@mutant(AREA, DATABASE, "test_leader_with_read_errors_hands_over_and_keeps_its_data")
+def replica_rebuilt_after_a_read_error(patch: Patch) -> None:
+    """A replica is emptied as soon as the disk refuses to read its part of the database."""
+    rewrite(patch, Repairer, "_rebuild", "if may_pass or ", "if ")
+
+
+@mutant(AREA, DATABASE, "test_replica_is_not_rebuilt_for_an_unreadable_segment_file_that_the_others_have_compacted")
+def replica_rebuilt_after_a_read_error_in_a_file(patch: Patch) -> None:
+    """A replica is emptied as soon as the disk refuses to read entries that no other replica still has."""
+    rewrite(patch, Repairer, "_rebuild", "file.may_become_readable for", "False for")
+
+
+@mutant(AREA, DATABASE, "test_replica_halted_by_read_errors_returns_with_its_data_when_they_have_passed")
+def replica_stays_halted_after_read_errors(patch: Patch) -> None:
+    """A replica that a read error has halted is not opened again."""
+    rewrite(patch, ReadErrorRecovery, "_read_again", "if replica.status is ReplicaStatus.DAMAGED:", "if False:")
 
 
 @mutant(AREA, *EXPIRY)

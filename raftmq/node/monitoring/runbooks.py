@@ -13,7 +13,7 @@ PAGES = (
     (r"^operation_id:", "docs/operate/operating.md#operations"),
     (r"is saturated", "docs/operate/runbooks/saturated-node.md"),
     (r"(are|be) throttled", "docs/operate/back-pressure.md"),
-    (r"has lost|(is|are) damaged| halted", "docs/operate/runbooks/damaged-data.md"),
+    (r"has lost|(is|are) damaged|reports read errors| halted", "docs/operate/runbooks/damaged-data.md"),
     (r"(the|its) certificate", "docs/operate/runbooks/renew-certificates.md"),
     (r"low disk space|is (nearly )?full", "docs/operate/runbooks/full-disk.md"),
     (r"not (a member|a cluster member|registered)", "docs/operate/runbooks/add-node.md"),

@@ -40,7 +40,7 @@ def is_permission_error(error: BaseException) -> bool:
     return os.strerror(errno.EACCES) in str(error)
 
 
-def is_io_error(error: BaseException) -> bool:
+def is_io_error(error: BaseException | str) -> bool:
     """Return whether the disk has refused an operation. That may pass, and says nothing about what the disk holds."""
     return os.strerror(errno.EIO) in str(error)
 

@@ -151,7 +151,7 @@ class ReplicaEvents:
         """
 
     def on_replica_reopened(self, group: GroupId) -> None:
-        """Called before a replica that damage had halted is opened again, now that its files are repaired."""
+        """Called before a replica that damage had halted is opened again, now that it may be readable."""
 
     def on_history_conflict(self, replica: Replica, conflict: str) -> None:
         """Called when other replicas contradict entries that the local replica has committed.

@@ -54,5 +54,7 @@ def replica_alerts(
             )
         elif file.obstacle:
             yield f"{records} of {name} are damaged on node {node}: {file.obstacle}"
-    if replica.id in obstacles:
+    if replicas.damage.is_unreadable(replica):
+        yield f"the disk of node {node} reports read errors for its replica of {name}, and the node keeps trying"
+    elif replica.id in obstacles:
         yield f"the replica of {name} on node {node} is damaged, and cannot be rebuilt: {obstacles[replica.id]}"

@@ -46,6 +46,8 @@ class Search:
     """The nodes that have sent all they have."""
     unreached: list[str] = field(default_factory=list)
     """The sources that may still have a copy."""
+    may_become_readable: bool = False
+    """Whether this node's disk has refused to read the file, and is still expected to recover."""
     removed_before: int = 0
     """Another replica has removed the entries before this index from its log, which it does only if they are no longer
     needed there."""
@@ -90,7 +92,8 @@ class EntryCopyExchange:
     async def fetch_missing_entries(self, replica: Replica, remains: SalvagedSegment, applied: LogIndex) -> Search:
         """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
-        if remains.content.whole is None and self._may_become_readable(remains.generation):
+        search.may_become_readable = remains.content.whole is None and self._may_become_readable(remains.generation)
+        if search.may_become_readable:
             search.unreached.append(f"the disk of node {replica.me.node}, which reports read errors,")
         cached = [replica.entry(LogIndex(index)) for run in remains.missing_runs() for index in run]
         remains.add_copies(list(filter(None, cached)), partial(_matches_local_log, replica, remains, search, 0))

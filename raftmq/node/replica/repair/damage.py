@@ -11,6 +11,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.placeholders import placeholder
 from raftmq.node.io_interfaces import LogAnchor, SegmentDamaged, StoreReader
 from raftmq.node.replica.replica import Replica
+from raftmq.node.storage.resource_exhaustion import is_io_error
 
 READ_ERRORS_S = 600.0
 """For so long, a log's read errors are expected to pass. After that, its unreadable entries count as damaged."""
@@ -36,6 +37,8 @@ class DamagedFile:
     """The nodes that responded, and have no copy."""
     needs_rebuild: bool = False
     """Whether the replica cannot do without the entries, although the others may."""
+    may_become_readable: bool = False
+    """Whether the last attempt met read errors that may still pass, which puts off a rebuild."""
     stand_ins: list[LogEntry] = field(default_factory=list)
     """Placeholders that are only in memory. A replica is opened with them if it has lost these entries' headers."""
     waiters: list[Callable[[], None]] = field(default_factory=list)
@@ -62,6 +65,8 @@ class DamageLog:
         self._unlocated_damage: dict[GroupId, tuple[Generation, str]] = {}
         self._read_errors: dict[Generation, _ReadErrorPeriod] = {}
         self.on_found: Callable[[], None] = lambda: None
+        self.on_read_error: Callable[[], None] = lambda: None
+        """Called when a replica becomes unreadable, in the sense of `is_unreadable`."""
 
     def note_file_damage(self, group: GroupId, error: SegmentDamaged) -> DamagedFile:
         """Record damage in a segment file."""
@@ -112,11 +117,20 @@ class DamageLog:
         """Record that a read of the replica's data has failed twice, so that it may have to be rebuilt.
 
         This is ignored while the replica has a damaged segment file, which is the likelier cause. If it was not, the
-        read fails again after the repair.
+        read fails again after the repair. The first reason stays, unless it is a read error, which may pass.
         """
-        if not self.files_of(replica) and self.unlocated_damage_of(replica) is None:
+        if not self.files_of(replica) and (self.unlocated_damage_of(replica) is None or self.is_unreadable(replica)):
             self._unlocated_damage[replica.id] = replica.row.generation, reason
             self.on_found()
+            if self.is_unreadable(replica):
+                self.on_read_error()
+
+    def forget_unlocated_damage(self, replica: Replica) -> None:
+        del self._unlocated_damage[replica.id]
+
+    def is_unreadable(self, replica: Replica) -> bool:
+        """Return whether the replica's unlocated damage is no more than a read that the disk has refused."""
+        return is_io_error(self.unlocated_damage_of(replica) or "")
 
     def unlocated_damage_of(self, replica: Replica) -> str | None:
         """Return the replica's damage that cannot be repaired entry by entry, if it has any."""

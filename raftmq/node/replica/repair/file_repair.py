@@ -92,7 +92,7 @@ class FileRepair:
                 file.failures, file.obstacle = file.failures + 1, error.message
                 if is_repeated and (replica := self._damage.holder(file)) is not None:  # The database is damaged too.
                     self._damage.remove(file)
-                    self._damage.note_unlocated_damage(replica, error.message)
+                    self._damage.note_unlocated_damage(replica, str(error.__cause__ or error.message))
                 return 0
 
     async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
@@ -159,6 +159,7 @@ class FileRepair:
             file.stand_ins = _merge_placeholder_offsets(placeholders(), held)
         cannot_open = replica.status is ReplicaStatus.DAMAGED and not file.stand_ins
         file.needs_rebuild = cannot_open or (run.is_trimmed_elsewhere and replica.is_compacted)
+        file.may_become_readable = search.may_become_readable
         return range(0)
 
     async def _state_machine_of(self, file: DamagedFile, replica: Replica) -> StateMachine:
@@ -198,6 +199,15 @@ async def wait_until_durable(replicas: ReplicaManager) -> None:
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     replicas.write([], partial(complete_future, done, None), must_sync=True)
     await done
+
+
+async def reopen_when_durable(replicas: ReplicaManager, replica: Replica) -> None:
+    """Open a halted replica again from the disk, unless it is replaced or halts for another reason meanwhile."""
+    reason = replica.halt_reason
+    await wait_until_durable(replicas)
+    if replicas.group(replica.id) is replica and replica.halt_reason == reason:
+        replicas.events.on_replica_reopened(replica.id)
+        replicas.reopen(replica.row)
 
 
 def _replace_file(rewriter: Rewriter, remains: SalvagedSegment) -> list[Segment] | NotReady:

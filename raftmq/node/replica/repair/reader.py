@@ -10,11 +10,13 @@ from typing import TypeVar
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, NotReady, RaftmqError
-from raftmq.node.io_interfaces import BatchRow, SegmentDamaged, Store
+from raftmq.node.io_interfaces import BatchRow, SegmentDamaged, StorageError, Store
 from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.repair.damage import DamagedFile
+from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.storage.resource_exhaustion import is_io_error
 
 T = TypeVar("T")
 
@@ -26,7 +28,8 @@ class RepairingReader:
     """Implements ``LogReader`` on top of another one, whose DataLoss has the StorageError as its cause.
 
     A read of damaged entries raises NotReady while they may still come back, and DataLoss if every replica has lost
-    them. `work` may be called more than once.
+    them. A read of RocksDB that the disk refuses is reported here, and raises NotReady too. `work` may be called more
+    than once.
     """
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader) -> None:
@@ -36,21 +39,23 @@ class RepairingReader:
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
-        return await self._read_with_repair(partial(self._reader.read_entries, generation, first, last, max_bytes))
+        read = partial(self._reader.read_entries, generation, first, last, max_bytes)
+        return await self._read_with_repair(read, generation)
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
-        return await self._read_with_repair(partial(self._reader.read_batches, generation, offset, end, max_bytes))
+        read = partial(self._reader.read_batches, generation, offset, end, max_bytes)
+        return await self._read_with_repair(read, generation)
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        return await self._read_with_repair(partial(self._reader.read, work, generation, what))
+        return await self._read_with_repair(partial(self._reader.read, work, generation, what), generation)
 
-    async def _read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _read_with_repair(self, read: Callable[[], Awaitable[T]], generation: Generation) -> T:
         deadline = None
         while True:
             try:
                 return await read()
             except DataLoss as loss:
-                if (file := self._report_damaged_file(loss.__cause__)) is None:
+                if (file := self._report(loss.__cause__, generation)) is None:
                     raise
             if file.failures:
                 raise _unreadable_error(file)
@@ -64,13 +69,20 @@ class RepairingReader:
             except TimeoutError:
                 raise _unreadable_error(file) from None
 
-    def _report_damaged_file(self, cause: BaseException | None) -> DamagedFile | None:
-        """Report the damaged file that `cause` names, unless its replica is gone."""
+    def _report(self, cause: BaseException | None, generation: Generation) -> DamagedFile | None:
+        """Report and return the damaged file that `cause` names, unless its replica is gone. Raises NotReady if it is
+        a read error elsewhere."""
         if isinstance(cause, SegmentDamaged):
-            for replica in self._replicas.groups.values():
-                if replica.row.generation == cause.generation:
-                    return self._replicas.damage.note_file_damage(replica.id, cause)
+            replica = self._replica_with(cause.generation)
+            return None if replica is None else self._replicas.damage.note_file_damage(replica.id, cause)
+        if isinstance(cause, StorageError) and is_io_error(cause) and (replica := self._replica_with(generation)):
+            self._replicas.on_damage_found(replica, cause)
+            raise NotReady("the disk of this node reports read errors") from cause
         return None
+
+    def _replica_with(self, generation: Generation) -> Replica | None:
+        replicas = self._replicas.groups.values()
+        return next((replica for replica in replicas if replica.row.generation == generation), None)
 
 
 def _unreadable_error(file: DamagedFile) -> RaftmqError:

@@ -18,7 +18,7 @@ from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, EntryCopyExchange
 from raftmq.node.replica.repair.damage import DamagedFile
-from raftmq.node.replica.repair.file_repair import FileRepair, wait_until_durable
+from raftmq.node.replica.repair.file_repair import FileRepair, reopen_when_durable, wait_until_durable
 from raftmq.node.replica.repair.rebuilder import RebuildConsent
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -126,11 +126,7 @@ class Repairer:
             other.stand_ins for other in self._damage.files_of(replica)
         ):
             return
-        reason = replica.halt_reason
-        await wait_until_durable(self._replicas)
-        if self._replicas.group(replica.id) is replica and replica.halt_reason == reason:
-            self._replicas.events.on_replica_reopened(replica.id)
-            self._replicas.reopen(replica.row)
+        await reopen_when_durable(self._replicas, replica)
 
     async def restore(self, group: GroupId, nodes: Iterable[NodeId], copies: Sequence[repair_pb2.EntryCopy]) -> int:
         """Offer entries from a backup to the replicas on `nodes`, and return the number of records that one got back.
@@ -242,9 +238,13 @@ class Repairer:
 
     async def _rebuild(self, replica: Replica, reason: str, files: list[DamagedFile]) -> None:
         """Start the replica again empty if its leader consents. Raises RaftmqError, which says why not."""
+        now = asyncio.get_running_loop().time()
+        may_pass = self._damage.is_unreadable(replica) and self._damage.note_read_error(replica.row.generation, now)
         if replica.is_leader:
             self._transfer_leadership(replica)
             raise PreconditionFailed("another replica has to lead first")
+        if may_pass or any(file.may_become_readable for file in files):
+            raise PreconditionFailed("the read errors may pass, so the node tries again for ten minutes first")
         if not self._replicas.rebuilder.may_start_over(replica):
             raise PreconditionFailed("it was rebuilt already since the node started, so the disk may be failing")
         notice = self._replicas.leaders.get(replica.id)

@@ -97,6 +97,16 @@ class ParityFiles:
         except OSError:
             return 0
 
+    def awaits_parity(self, name: str, at: int) -> bool:
+        """Return whether the byte at `at` is in a table or blob file, and has no parity that can be read."""
+        if not _TABLE_OR_BLOB.fullmatch(name):
+            return False
+        number, offset = divmod(at, STRIPE_BYTES)
+        with suppress(OSError), self._parity_of(name).open("rb") as file:
+            parity = self._read_parity(name, number, file.fileno())
+            return parity is None or parity.length <= offset
+        return True
+
     # -- writing parity ----------------------------------------------------------------------------------------------
 
     def write_missing_parity(self, sizes: dict[str, int]) -> Iterator[int]:

@@ -17,9 +17,7 @@ from random import Random
 
 from raftmq.common.ids import NodeId
 from raftmq.core.records.log_entry import CorruptEntry
-from raftmq.node.storage.data_directory import PARITY
-from raftmq.node.storage.parity import codec
-from raftmq.node.storage.parity.files import SUFFIX
+from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, iterate_block_entries
 from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import BitRot, Damage, DiskFull, FlipBit, PowerCut
@@ -275,25 +273,11 @@ def _flip_bit_in_random_file(directory: Path, rng: Random) -> str:
             with suppress(FileNotFoundError, IsADirectoryError), path.open("r+b") as file:
                 if size := os.fstat(file.fileno()).st_size:
                     at, bit = divmod(rng.randrange(8 * size), 8)
-                    if _awaits_parity(path, at):
-                        continue
+                    if ParityFiles(path.parent).awaits_parity(path.name, at):
+                        continue  # Damage there counts as the loss of the disk, which needs an operator.
                     os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 1 << bit]), at)
                     return f"{path.name}, byte {at} of {size}"
     return ""
-
-
-def _awaits_parity(path: Path, at: int) -> bool:
-    """Return whether this byte is in one of RocksDB's table or blob files, and too new to have parity. Damage there
-    counts as the loss of the disk, which needs an operator."""
-    if path.suffix not in (".sst", ".blob"):
-        return False
-    stripe, offset = divmod(at, codec.STRIPE_BYTES)
-    try:
-        records = (path.parent / PARITY / (path.name + SUFFIX)).read_bytes()
-    except FileNotFoundError:
-        return True
-    parity = codec.decode(records[stripe * codec.record_bytes(codec.STRIPE_BYTES) :])
-    return parity is None or parity.length <= offset
 
 
 def _largest_file_of_kind(directory: Path, kind: str) -> Path:

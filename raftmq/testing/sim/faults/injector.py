@@ -74,8 +74,9 @@ class Faults:
             node.store.corrupt_next_read(None)
             node.store.disk.files.fails_next_sync = False
             node.store.disk.files.read_error_rate = 0.0
+            node.store.refuses_reads = False
             node.clock.set_rate(node.clock_rate)
-            if node.is_halted:
+            if node.needs_restart:
                 # The log was unreadable. The error is transient, as with a bad cable, so a restart repairs it.
                 node.kill()
                 node.store.kill()
@@ -286,18 +287,22 @@ class Faults:
     def _rotten_files(self, step: ScheduledFault) -> bool:
         """Damage a segment file of a running node. This may hit all nodes at once, but never the last intact copy."""
         node = self._victim(step)
-        if any(other.is_put_back for other in self._nodes):
+        if any(other.is_put_back or other.store.refuses_reads for other in self._nodes):
             return False
         return damage_a_file(node, (other for other in self._nodes if other is not node), Random(repr(step.picks)))
 
     def _read_errors(self, step: ScheduledFault) -> bool:
-        """Make some or all reads of segment files fail for a while, on one node or on all. The files stay intact."""
+        """Make some or all reads of segment files fail for a while, and sometimes those of the database too, on one
+        node or on all. The data stays intact."""
         if self._cluster.plan.segments is None:
             return False
         for node in self._nodes if step.picks[2] % 4 == 0 else [self._victim(step)]:
             files = node.store.disk.files
             files.read_error_rate = 1.0 if step.picks[0] % 2 else 0.3
             self._later(step.length, setattr, files, "read_error_rate", 0.0)
+            if step.picks[0] % 4 == 1:
+                node.store.refuses_reads = True
+                self._later(step.length, setattr, node.store, "refuses_reads", False)
         return True
 
     def _lost_entry(self, step: ScheduledFault) -> bool:

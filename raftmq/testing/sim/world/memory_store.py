@@ -11,6 +11,8 @@ the journal. Entries are immutable and shared, so that both together cost little
 
 from __future__ import annotations
 
+import errno
+import os
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -242,8 +244,10 @@ class MemoryStore:
         self._stall_next = self._fail_write_next = self._fail_sync_next = False
         self._flip: int | None = None
         self.tail_sizes = TailSizes()
+        self.refuses_reads = False
+        """Whether reads of logs and states fail with an I/O error. The data stays intact."""
         self.corrupted = 0
-        """Number of this process's reads that returned corrupted data."""
+        """Number of this process's reads that were refused, or returned corrupted data."""
         self._pending: SyncCheckpointRecord | None = None
         self._boot(self._image.disk)
 
@@ -448,9 +452,12 @@ class MemoryStore:
         disk.files.is_intact = not with_damage
         read_error_rate = disk.files.read_error_rate
         disk.files.read_error_rate = 0.0
+        refuses_reads = self.refuses_reads
+        self.refuses_reads = False
         try:
             yield
         finally:
+            self.refuses_reads = refuses_reads
             disk.files.read_error_rate = read_error_rate
             self._flip = flip
             disk.damaged = damaged
@@ -480,21 +487,21 @@ class MemoryStore:
     def state(
         self, generation: Generation, kind: RowKind, begin: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        self.check()
+        self._check_readable()
         rows = self._image.states.get(generation, {})
         return iter([(key, rows[kind, key]) for key in _state_keys(rows, kind, begin, end)])
 
     def state_values(self, generation: Generation, kind: RowKind, keys: Sequence[bytes]) -> list[bytes | None]:
-        self.check()
+        self._check_readable()
         rows = self._image.states.get(generation, {})
         return [rows.get((kind, key)) for key in keys]
 
     def scan_compacted(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        self.check()
+        self._check_readable()
         return iter(self._image.held.get(generation, NOTHING_HELD).range(begin, end))
 
     def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        self.check()
+        self._check_readable()
         values = self._image.held.get(generation, NOTHING_HELD).values
         return [values.get(key) for key in keys]
 
@@ -597,8 +604,14 @@ class MemoryStore:
         self._disk.sequence += 1
 
     def _log(self, generation: Generation) -> MemoryLog:
-        self.check()
+        self._check_readable()
         return self._image.logs.get(generation, NO_LOG)
+
+    def _check_readable(self) -> None:
+        self.check()
+        if self.refuses_reads:
+            self.corrupted += 1
+            raise StorageError(f"a read of the in-memory store failed: {os.strerror(errno.EIO)}")
 
     def check(self) -> None:
         if self._failure is not None:

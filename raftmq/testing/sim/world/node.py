@@ -187,6 +187,7 @@ class SimNode:
         assert process is not None, f"node {self.number} is not running"
         process.kill()
         self.process = None
+        self.store.refuses_reads = False
         self._cluster.network.on_process_died(process, silently)
         for call in list(process.calls):
             if silently:
@@ -323,10 +324,14 @@ class SimNode:
         return bool(self.store.corrupted or self.store.disk.files.failed_reads)
 
     @property
-    def is_halted(self) -> bool:
-        """Whether a replica on this node has halted."""
-        node_core = self.node_core
-        return node_core is not None and any(group.status.is_halted for group in node_core.replicas.groups.values())
+    def needs_restart(self) -> bool:
+        """Whether a replica on this node has halted, except for read errors, from which the node must recover."""
+        if self.node_core is None:
+            return False
+        replicas = self.node_core.replicas
+        return any(
+            group.status.is_halted and not replicas.damage.is_unreadable(group) for group in replicas.groups.values()
+        )
 
     def describe(self) -> str:
         """Describe the process and its replicas."""
