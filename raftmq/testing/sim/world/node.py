@@ -232,8 +232,8 @@ class SimNode:
         if self.store.has_failed:
             return False
         content = self.peek(row.generation, LogIndex(index)).row
-        segments = self.logs.catalog.get(row.generation)
         self._kill_and_record_data_loss((row.group,))
+        segments = self.logs.catalog.get(row.generation)
         self.store.kill()
         if segments and index < segments[-1].next_index:
             self.store.disk.files.damage(f"{row.generation}-", content, entry)
