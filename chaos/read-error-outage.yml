@@ -1,5 +1,5 @@
 name: read-error-outage
-shows: A node whose disk refuses to read its database for a while gets all its replicas back by itself.
+shows: A node whose disk refuses to read its database for a while gets all its replicas back automatically.
 duration: 45
 cluster: {partitions: 16}
 workloads:
