@@ -74,6 +74,12 @@ class Programs:
         """All records that were acknowledged."""
         return sorted(f"{producer} {number}" for producer, count in self.sent.items() for number in range(count))
 
+    async def wait_until_reading(self) -> None:
+        async def have_read() -> bool:
+            return all(self.read.values())
+
+        await until(have_read)
+
     async def go_on(self) -> None:
         """Return when each reader has had every record that was sent before this call."""
         sent = set(self.expected())
@@ -197,6 +203,7 @@ async def test_unsecured_cluster_migrates_to_tls_and_acls_under_load(tmp_path: P
         await closing.run("raftmq topic create orders --partitions 2")
         await closing.run("raftmq certs create")
         programs.start(lambda name: None)
+        await programs.wait_until_reading()  # The consumers create __groups, whose elections a stop would delay.
 
         closing.write(CLOSED)  # a step too far
         await closing.cluster.stop(NodeId(1))
