@@ -425,7 +425,10 @@ def _unready_node_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
         # A missing controller and processes that are down are reported from all nodes' responses, not from this one's.
-        reasons = [why for why in unready if not why.startswith(("controller:", "processes:"))]
+        ignored: tuple[str, ...] = "controller:", "processes:"
+        if node not in node_infos:
+            ignored += ("clients:",)  # It takes itself for cut off, because only members get heartbeats.
+        reasons = [why for why in unready if not why.startswith(ignored)]
         yield from (HealthFinding(f"node {node}: {why}", node) for why in reasons)
         if node not in node_infos and not reasons:
             yield HealthFinding(f"node {node} is running, but has not registered with the controller yet", node)

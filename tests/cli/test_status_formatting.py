@@ -191,6 +191,12 @@ def test_cluster_status_reports_lost_quorum_if_one_of_three_voters_is_down_and_a
     assert status_formatting.health(seen).reasons[0].startswith("no quorum: nodes 2, 3") is is_lost
 
 
+def test_cluster_status_does_not_call_a_node_cut_off_while_it_waits_to_be_added() -> None:
+    snapshot = replace(GOOD, unready={4: ("clients: node 4 is cut off from the cluster",)})
+    expected = "degraded: node 4 is running, but has not registered with the controller yet"
+    assert str(status_formatting.health(snapshot)) == expected
+
+
 def test_cluster_status_reports_a_running_node_that_has_not_joined_yet_without_a_network_warning() -> None:
     seen = replace(surveyed(1, 2, 3, cut=[(1, 3)]), cluster=replace(CLUSTER, nodes=CLUSTER.nodes[:2]), unready={3: ()})
     reasons = status_formatting.health(seen).reasons
