@@ -115,9 +115,14 @@ def test_lost_disk(site: Deployment) -> None:
 
 
 def fill_disk(site: Deployment, number: int) -> None:
-    """Let another program leave 20 MB, which is below the limit of 5 %."""
-    free = int(site.run("df --block-size=1 --output=avail /var/lib | tail -n 1", number))
-    site.run(f"mkdir -p /var/lib/dumps && fallocate --length {free - 20_000_000} /var/lib/dumps/core", number)
+    """Let another program leave 20 MB, which is below the limit of 5 %. That fails if the node takes more meanwhile."""
+
+    def is_filled() -> bool:
+        site.run("mkdir -p /var/lib/dumps && rm -f /var/lib/dumps/core", number)
+        free = int(site.run("df --block-size=1 --output=avail /var/lib | tail -n 1", number))
+        return not site.run(f"fallocate --length {free - 20_000_000} /var/lib/dumps/core || echo failed", number)
+
+    site.until(is_filled)
 
 
 def test_full_disk(site: Deployment) -> None:
