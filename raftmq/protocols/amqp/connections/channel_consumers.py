@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby, takewhile
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from raftmq.common.virtual_hosts import local_name
@@ -60,6 +60,8 @@ class Consumer:
         self.is_started = False
         """Whether ``basic.consume-ok`` has been sent."""
         self.unsettled = 0
+        self.last_turn = 0
+        """How many messages its connection had delivered after this consumer's latest one."""
         self.head = _DELIVER + field_tables.encode_short_string(request.tag)
         """The first bytes of each of its ``basic.deliver`` methods."""
         self.timeout_ms: int = request.arguments.get(CONSUMER_TIMEOUT, 0)
@@ -83,6 +85,7 @@ class Consumer:
 
     def deliver(self, messages: Sequence[Message]) -> None:
         self._subscriber.deliver(self.queue, self, messages, no_ack=self.no_ack)
+        self.last_turn = self._subscriber.connection.activity.delivered
 
     def on_queue_deleted(self) -> None:
         self._subscriber.notify_cancelled(self)
@@ -123,7 +126,6 @@ class ChannelSubscriber:
             channel.close_with,
         )
         self._last_delivery_tag = 0
-        self._first_queue_index = 0
         self._queues_with_new_credit: dict[Queue, None] = {}
         """The queues of the consumers that have gained credit since the last round of deliveries."""
 
@@ -388,11 +390,16 @@ class ChannelSubscriber:
             AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message will be redelivered")
         )
 
+    @property
+    def last_turn(self) -> int:
+        """The latest ``Consumer.last_turn`` on this channel."""
+        return max((consumer.last_turn for consumer in self.consumers.values()), default=0)
+
     def resume_all(self) -> None:
         """Resume deliveries to all of the channel's consumers, after a prefetch limit or backpressure has paused
-        them.
+        them. The one that has waited longest goes first, because it may use up all the room that there is.
         """
-        for consumer in self.consumers.values():
+        for consumer in sorted(self.consumers.values(), key=attrgetter("last_turn")):
             self._resume_consumer(consumer)
 
     def _resume_consumer(self, consumer: Consumer) -> None:
@@ -407,13 +414,10 @@ class ChannelSubscriber:
         self._queues_with_new_credit[consumer.queue] = None
 
     def _deliver_from_queues(self) -> None:
-        """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
-        going first, because one queue may use up the channel's whole prefetch limit.
-        """
-        queues = list(self._queues_with_new_credit)
+        """Deliver messages from the queues whose consumers have credit again, in the order of their resumption."""
+        queues = self._queues_with_new_credit
         self._queues_with_new_credit = {}
-        self._first_queue_index = (self._first_queue_index + 1) % len(queues)
-        for queue in queues[self._first_queue_index :] + queues[: self._first_queue_index]:
+        for queue in queues:
             queue.deliver_ready()
 
     async def wait_for_dead_letters(self, wanted: Queue) -> None:

@@ -421,8 +421,10 @@ class AmqpConnection(BaseConnection):
 
     def on_flow_changed(self) -> None:
         self.takes_messages = self._is_open and not (self._is_congested or self._is_throttled or self.is_lost)
-        for channel in self.channels.values() if self.takes_messages else ():
-            channel.subscriber.resume_all()
+        if self.takes_messages:
+            # The channel that has waited longest goes first, because it may congest the connection again.
+            for channel in sorted(self.channels.values(), key=lambda channel: channel.subscriber.last_turn):
+                channel.subscriber.resume_all()
 
     def notify_blocked(self, reason: str | None) -> None:
         if self._is_open and self.has_client_capability("connection.blocked"):
