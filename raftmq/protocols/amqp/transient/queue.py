@@ -87,6 +87,8 @@ class MemoryQueue(Queue):
         self._delivered_count = self._acknowledged = self._returned = self._lost = 0
         self._last_dead_letter_s = -inf
         self._message_expiry_timer: asyncio.TimerHandle | None = None
+        self._next_expiry_s = inf
+        """The expiry that the timer is set for. On uvloop, a timer that is already due cannot report its time."""
         self._idle_expiry_timer: asyncio.TimerHandle | None = None
         self._delayed_message_timers: dict[Message, asyncio.TimerHandle] = {}
         self.apply_policy(declared)
@@ -262,18 +264,18 @@ class MemoryQueue(Queue):
         self._dead_letter(self._pop(), reason)
 
     def _schedule_expiry_timer(self) -> None:
-        if not self._ready or (due_s := self._ready[0][0].expires_s) == inf:
+        if not self._ready or (due_s := self._ready[0][0].expires_s) >= self._next_expiry_s:
             return
         if self._message_expiry_timer is not None:
-            if self._message_expiry_timer.when() <= due_s:
-                return
             self._message_expiry_timer.cancel()
+        self._next_expiry_s = due_s
         self._message_expiry_timer = asyncio.get_running_loop().call_at(
             due_s + 0.001, self._context.calls.scheduler.background.call, self._on_expiry_timer
         )
 
     def _on_expiry_timer(self) -> None:
         self._message_expiry_timer = None
+        self._next_expiry_s = inf
         self.deliver_ready()
 
     def settle(self, settlement: Settlement, messages: Sequence[Message]) -> None:

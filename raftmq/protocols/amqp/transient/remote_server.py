@@ -44,6 +44,8 @@ class _RemoteConsumer:
         self.priority = 0
         self._round_robin_weight = 1
         self.silence: asyncio.TimerHandle | None = None
+        self.leased_until_s = 0.0
+        """When `silence` is due."""
         self._last_token_number = 0
         self._attempt = ""
         self._messages_of_last_attempt: list[Message] = []
@@ -238,9 +240,10 @@ class RemoteQueueServer:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + (wait_ms + LEASE_MS) / 1000
         if consumer.silence is not None:
-            if consumer.silence.when() > until_s and not has_responded:
+            if consumer.leased_until_s > until_s and not has_responded:
                 return
             consumer.silence.cancel()
+        consumer.leased_until_s = until_s
         consumer.silence = loop.call_at(until_s, self._drop_consumer_and_requeue, consumer)
 
     def _drop_consumer_and_requeue(self, consumer: _RemoteConsumer) -> None:
