@@ -231,7 +231,12 @@ class _FetchedChunk:
             self.is_ready.set()
 
     def can_serve(self, subscription: Subscription) -> bool:
-        return self.error is None and (not self._has_filtered_out_records or self.filter.covers(subscription))
+        """A fetch that has ended without messages serves nobody else. Otherwise a reader could come back to it again
+        and again without waiting, and those that still hold it would never run.
+        """
+        if self.error is not None or (self.is_ready.is_set() and not self.messages):
+            return False
+        return not self._has_filtered_out_records or self.filter.covers(subscription)
 
     def close(self) -> None:
         self._task.cancel()

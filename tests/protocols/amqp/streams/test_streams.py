@@ -405,3 +405,26 @@ def test_a_slow_consumer_shows_as_the_lag_of_its_stream(cluster: FrontEndCluster
             assert not (await activity()).lag
 
     cluster.run(scenario())
+
+
+def test_consumers_at_the_end_of_an_idle_stream_outlast_their_shared_fetch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader that joined the empty fetch again would never yield, and so hang its node."""
+    share_chunk_at = stream_delivery.Stream.share_chunk_at
+    joins = []
+
+    def counted(stream, offset, subscription):
+        joins.append(offset)
+        assert len(joins) < 100, "a reader is in a busy loop"
+        return share_chunk_at(stream, offset, subscription)
+
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await amqp.declare("idle", **STREAM)
+            tags = {await amqp.consume("idle", 10) for _ in range(2)}
+            await asyncio.sleep(2.5 * stream_delivery.WAIT_MS / 1000)
+            await amqp.publish("idle", b"at last")
+            assert {(await amqp.delivery()).method.consumer_tag for _ in tags} == tags
+
+    monkeypatch.setattr(stream_delivery.Stream, "share_chunk_at", counted)
+    with front_end_cluster() as cluster:
+        cluster.run(scenario())
