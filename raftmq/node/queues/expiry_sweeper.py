@@ -3,7 +3,7 @@
 A *sweep* is a log operation that removes records in bulk, and a *grant* leases messages to a receive call. The sweeps
 that affect a call run before it is served, so no grant includes a record that was expired or over the limit when its
 call arrived. Calls that were already waiting get new records first. Without calls, a single timer runs the sweeps when
-they are due, at most once every REST_MS, so a group with nothing due costs nothing.
+they are due, on average at most once every REST_MS, so a group with nothing due costs nothing.
 
 Expiry (``message_ttl_ms``) needs no per-record state. Log times never decrease, so the leader looks up the first offset
 that is young enough, and only once the oldest record that it knows of has expired. The age of a scheduled record
@@ -35,8 +35,10 @@ from raftmq.node.queues.views import GroupView
 from raftmq.settings import QueueSettings
 
 REST_MS = 50
-"""Minimum interval between sweeps that no call is waiting for, so that records due in quick succession share
-entries."""
+"""Minimum average interval between rounds that no call is waiting for, so that a stream of records shares entries."""
+BURST_ROUNDS = 8
+"""A group that was idle may run this many rounds without a rest. A record needs one to be enqueued and one to expire,
+and a rest between them would add to a short TTL."""
 FAILED_REST_MS = 1_000
 GRACE_MS = 10
 """A record outlives its TTL by this much unless a call arrives, so that a waiting call gets it however short the TTL
@@ -220,7 +222,8 @@ class Sweeper:
             self._paused_until = self._partition.tick() + FAILED_REST_MS
             self._group.fail_if_refused(error)
         elif not round_.counters:
-            self._paused_until = round_.began + REST_MS
+            full_burst_at = round_.began - (BURST_ROUNDS - 1) * REST_MS
+            self._paused_until = min(max(self._paused_until, full_burst_at), round_.began) + REST_MS
         for done in round_.counters:
             done()
         if self._catch_up_callbacks:

@@ -59,6 +59,25 @@ def test_expired_message_is_dead_lettered_on_time_without_any_client_request(que
     assert not is_own or queues.node_core(queues.lead).queues.driver(ORDERS)._timer is None, "nor looked at"
 
 
+def test_short_ttl_expires_without_a_rest_in_a_queue_that_was_idle(queues: Queues) -> None:
+    queues.declare(at_expiry="park", message_ttl_ms=1)
+    for value in range(3):
+        queues.pass_time(1)
+        queues.send(value)
+        queues.pass_time(0.03)
+        assert len(queues.parked()) == value + 1
+
+
+def test_stream_of_expiring_messages_shares_its_sweeps(queues: Queues) -> None:
+    queues.declare(at_expiry="park", message_ttl_ms=1)
+    index = queues.machine.applied_index
+    for value in range(200):
+        queues.send(value)
+    queues.pass_time(ON_TIME_S)
+    assert len(queues.parked()) == 200
+    assert queues.machine.applied_index - index <= 200 + 60, "an entry for each message, and few for their expiry"
+
+
 def test_new_leader_dead_letters_an_expired_message_on_time_after_a_failover(queues: Queues) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=3_000)
     queues.send(0)
