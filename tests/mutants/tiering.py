@@ -29,7 +29,7 @@ def sweep_deletes_pending_uploads(patch: Patch) -> None:
 @mutant(AREA, QUEUE, "test_tiered_messages_are_loaded_from_a_slow_store_before_they_are_leased")
 def queue_leases_before_loading(patch: Patch) -> None:
     """A queue leases records that are only in the object store."""
-    patch.setattr(Preloader, "grantable_count", lambda self, state, granting, count, arriving: count)
+    patch.setattr(Preloader, "grantable_count", lambda self, state, granting, count, arriving, run_max: count)
 
 
 @mutant(

@@ -409,7 +409,7 @@ class GroupLeader:
                 count = 1
             if self.partition.evicted_below:
                 count = self._preloader.grantable_count(
-                    state, self._records_being_granted, count, self.lookahead.arriving
+                    state, self._records_being_granted, count, self.lookahead.arriving, run_max
                 )
                 if not count:
                     self._is_first_call_blocked = True

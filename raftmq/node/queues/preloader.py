@@ -30,22 +30,25 @@ class Preloader:
         """The record that was just loaded. It is granted even if the cache has dropped it, so that groups that compete
         for the cache make progress."""
 
-    def grantable_count(self, state: QueueGroup, granting: int, count: int, arriving: int) -> int:
+    def grantable_count(self, state: QueueGroup, granting: int, count: int, arriving: int, run_max: int) -> int:
         """Return how many of `count` records a grant may take now, and start loading the first that it may not.
 
-        Grants in flight take up to `granting` records before it, and an enqueue in flight adds `arriving` ones.
+        Grants in flight take up to `granting` records before it, and an enqueue in flight adds `arriving` ones. Each
+        ready record may begin a run of `run_max` records with its key.
         """
         partition = self._group.partition
         start = partition.machine.log_start_offset
         end = partition.evicted_below
         if max(start, state.ack_floor) >= end:
             return count
-        if state.ready + arriving <= granting:
+        foreseen = state.ready + arriving - granting
+        if foreseen <= 0:
             self._fire_timers()  # so that the records that are due become ready, and can be foreseen
             return 0
         lowest = state.dispatch.ready.lowest()
         if lowest is None or lowest >= end:
             return count
+        count = min(count, foreseen * run_max)  # a larger grant would take records that become due before it is applied
         held = partition.machine.queues.held
         cached = range(0)
         for position, offset in enumerate(islice(state.dispatch.peek_upcoming(), granting, granting + count)):
