@@ -69,6 +69,8 @@ def test_background_check_finds_a_corrupt_tiered_object_that_no_consumer_reads(
     filled: TieredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftmq.node.tiering.auditor.SAMPLE_EVERY_S", 0)
+    auditor = filled.cluster.node_cores[0].tiering.sweeper._auditor
+    monkeypatch.setattr(auditor, "_random_bytes", lambda size: (1).to_bytes(size))  # samples the first segment
     key = next(key for key in filled.store.objects if key.endswith(min(filled.listed)))
     filled.store.objects[key] = filled.store.objects[key].replace(b"0" * 100, b"1" * 100, 1)
     filled.until(lambda: lost_offsets(filled))
