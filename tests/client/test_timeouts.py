@@ -21,7 +21,7 @@ from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client.retry import RetryCheck, may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
 from raftmq.errors import RaftmqError
-from raftmq.v1 import broker_pb2
+from raftmq.v1 import backup_pb2, broker_pb2
 from tests.client.conftest import QUICK
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
@@ -214,3 +214,35 @@ async def test_delivery_timeout_includes_the_metadata_refresh(
             await producer.send(b"b")
         assert cluster.count("GetMetadata") == asked + 1, "it was waited for no longer"
         frozen.set()
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_snapshot_stream_raises_unavailable_if_its_connection_is_lost_and_can_still_be_cancelled(is_lost) -> None:
+    """gRPC raises CancelledError on a closed connection, which would end a continuous backup without a message."""
+
+    async def send_one_part(_requests, _context):
+        yield backup_pb2.ReadStateResponse(part=b"first").SerializeToString()
+        await asyncio.Event().wait()
+
+    class Handler(grpc.GenericRpcHandler):
+        def service(self, _details):
+            return grpc.stream_stream_rpc_method_handler(send_one_part)
+
+    server = grpc.aio.server(handlers=[Handler()])
+    channel = NodeChannel(Address("127.0.0.1", server.add_insecure_port("127.0.0.1:0")))
+    await server.start()
+    try:
+        parts = channel.read(rpc_methods.READ_STATE, backup_pb2.ReadStateRequest(), timeout_ms=600_000)
+        assert (await anext(parts)).part == b"first"
+        reading = asyncio.ensure_future(anext(parts))
+        await asyncio.sleep(0)
+        if is_lost:
+            channel._on_link_lost(channel._links[0])
+        else:
+            reading.cancel()
+        await asyncio.wait([reading])
+        assert reading.cancelled() != is_lost
+        assert not is_lost or isinstance(reading.exception(), errors.Unavailable)
+    finally:
+        await channel.close()
+        await server.stop(None)

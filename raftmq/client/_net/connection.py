@@ -397,16 +397,21 @@ class NodeChannel:
         if not self._session.is_signed_in:
             await self._session.sign_in(self)
         link = self._acquire_link()
-        left_ms = await self._wait_until_connected(link, timeout_ms)
-        call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
         try:
-            async for response in call:
-                yield response
-            return
+            left_ms = await self._wait_until_connected(link, timeout_ms)
+            call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
+            try:
+                async for response in call:
+                    yield response
+                return
+            finally:
+                call.cancel()
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate_rpc_error(rpc_error)
-        finally:
-            call.cancel()
+        except (asyncio.CancelledError, grpc.aio.UsageError):
+            if is_current_task_cancelling():
+                raise
+            error = self._interrupted_error(link)
         raise error
 
     def _translate_rpc_error(self, rpc_error: grpc.aio.AioRpcError) -> RaftmqError:
