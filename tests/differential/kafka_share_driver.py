@@ -204,18 +204,22 @@ class ShareDriver(Driver):
         return error_of(found) or (found.group_state, found.assignor_name, members, found.authorized_operations), listed
 
     async def describe_share_offsets(self, named: bool) -> Any:
-        if self._member_epoch:
-            await self.share_fetch(500)
+        """Acquire all available records, and return them with the lag of each partition.
+
+        Kafka releases the records of a closed session late. Because they are in the result, the step is then repeated.
+        """
+        held = await self.share_fetch(500) if self._member_epoch else None
         topics = [{"topic_name": self._data, "partitions": PARTITIONS}] if named else None
         groups = [{"group_id": self._name, "topics": topics}]
         (found,) = (await self._call(ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS, groups=groups)).groups
         # Kafka reports the state that it has stored: none before an acknowledgement, and a start that can be behind.
         known = self._finished if self._member_epoch and not (self._in_transaction or self._was_reset) else ()
-        return error_of(found) or {
+        lags = {
             one.partition_index: one.lag if one.partition_index in known else None
             for topic in found.topics
             for one in topic.partitions
         }
+        return error_of(found) or lags, held
 
     async def alter_share_offsets(self, partition: int) -> Any:
         """Reset one partition to its first record."""
