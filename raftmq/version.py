@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-NEXT_RELEASE = "0.8.0"
+NEXT_RELEASE = "0.9.0"
 """The release that this source leads up to. Raise it in the first commit after a release."""
 
 try:

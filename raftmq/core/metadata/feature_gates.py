@@ -58,7 +58,7 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
-CLUSTER_VERSION = 16
+CLUSTER_VERSION = 17
 """The newest cluster version that this code understands."""
 VERSION_FEATURES = {
     1: "topics, producers, message ids, sessions, cluster operations",
@@ -81,6 +81,8 @@ VERSION_FEATURES = {
     "threshold for alerts, Kafka share groups, AMQP streams, consistent-hash exchanges, the range assignor",
     16: "share groups that only read their topics and expire, assignors that a group's members vote for, changing a "
     "topic's replication factor",
+    17: "durable auto-delete queues, message ids that last for their whole window, default retention for queues, "
+    "permissions and deletions that the cluster remembers, a separate key for sessions",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -146,6 +148,7 @@ GROUP_KINDS = QUEUE_GROUP_KINDS  # groups may have the kind "share", leaders may
 GROUP_COLONS = 16  # the names of queue groups may contain ":", which older nodes reject in requests
 ASSIGNOR_VOTES = 16  # coordinators may propose commands of version 9, and store each member's choice of assignor
 FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commits that never rewind a classic group
+DURABLE_AUTO_DELETE = 17  # durable AMQP queues may be auto-delete queues, which older nodes would never delete
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 
