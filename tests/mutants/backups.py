@@ -13,6 +13,7 @@ from tests.mutants.table import Patch, mutant, rewrite
 AREA = "backups"
 TRANSACTIONS = "tests/node/backup/test_transactions.py"
 LATE = "tests/node/backup/test_late_restore.py"
+MOVES = "tests/node/backup/test_moving_messages.py"
 METADATA = "tests/node/backup/test_truncated_metadata.py"
 
 
@@ -74,3 +75,9 @@ def records_age_while_a_node_waits(patch: Patch) -> None:
 def late_node_takes_new_records_for_restored(patch: Patch) -> None:
     """A node that starts late treats all records from before its own start as restored."""
     rewrite(patch, RestoreAgingHold, "run", ", *reported", "")
+
+
+@mutant(AREA, MOVES, "test_restore_has_a_message_that_moves_between_any_two_reads_of_the_backup")
+def backup_without_late_batches(patch: Patch) -> None:
+    """A restore drops the batches after the cut, and with them the copy of a message that has moved."""
+    patch.setattr(backup_reader, "is_plain_batch", lambda entry: False)

@@ -9,6 +9,7 @@
 ``bucket/``               continuous backup: restore points in an object store
 ``transaction_progress``  orders the steps of a transactional producer across all logs (no I/O)
 ``consistent_cut``        finds the index in each log at which all transactions are complete (no I/O)
+``late_batches``          keeps the records after that index, so that no moving message is lost (no I/O)
 ``offline_reader``        reads the data from the disk of one stopped node instead
 ``backup_reader``         reads a backup and checks that it is complete
 ``lost_records``          bridges the gaps that lost tiered objects have left in its logs (no I/O)
@@ -29,8 +30,8 @@ entries never change. The metadata is read last.
 
 So a backup contains everything that was acknowledged before the backup began. Each partition also has the later records
 that it held when it was read. References between partitions stay valid: offsets of consumer groups are read before the
-records that they refer to, a topic with dead letters is read before its dead-letter topic, and the next ids in the
-metadata are higher than all ids in use.
+records that they refer to, and the next ids in the metadata are higher than all ids in use. A message that moves from
+one topic to another is in at least one of them; ``late_batches`` explains why.
 
 **Transactions** span partitions, so states from different moments can disagree about them. The backup therefore rolls
 the states forward to a consistent cut; ``consistent_cut`` explains why each transaction is then whole or absent. The

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 
 from raftmq.common.frozen_dataclass import frozen
@@ -28,6 +28,7 @@ from raftmq.node.backup.file_format import (
     read_manifest,
     read_parts,
 )
+from raftmq.node.backup.late_batches import append_late_batches, is_plain_batch
 from raftmq.node.backup.lost_records import GapFiller
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
@@ -100,8 +101,8 @@ class MetadataReplayer:
 
     def _replay(self, entries: Iterable[LogEntry]) -> None:
         for entry in entries:
-            chain = CHAIN_START if self.end is None else self.end.chain
-            if entry.index != self.next_index or not is_chain_hash_valid(chain, entry):
+            previous_chain = CHAIN_START if self.end is None else self.end.chain
+            if entry.index != self.next_index or not is_chain_hash_valid(previous_chain, entry):
                 raise CorruptEntry(f"entry {entry.index} does not follow from the previous entry of the metadata log")
             if entry.is_placeholder:
                 raise CorruptEntry(f"entry {entry.index} was lost, and the backup has no state that includes it")
@@ -145,7 +146,7 @@ class Backup:
     """Topics that the user does not want restored."""
 
     def ends(self) -> dict[TopicPartition, Offset]:
-        """Return the next offset of every user partition."""
+        """Return the next offset of every user partition at the cut."""
         ends = {
             held.key: _read_end_offset(self.directory, held)
             for held in self.partitions
@@ -236,11 +237,12 @@ class PartitionFileReader:
 
     def final_machine(self) -> AnyMachine:
         """Return the state machine as of the backup's last entry. Call this after ``entries`` is exhausted."""
-        return (
-            self.snapshot.machine
-            if self._contents.tail is None
-            else rebuild_state_machine(self._directory, self._contents)
-        )
+        if self._contents.tail is None:
+            return self.snapshot.machine
+        machine = rebuild_state_machine(self._directory, self._contents)
+        for entry in read_late_batches(self._directory, self._contents):
+            machine.apply(entry)
+        return machine
 
     def entries(self) -> Iterator[list[WriteOp]]:
         """Yield the storage writes that restore this partition's compacted segment, log and state, one part of the
@@ -267,31 +269,56 @@ class PartitionFileReader:
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
-    """Yield, in chunks, the log entries that the backup holds after a partition's state snapshot. Raises
+    """Yield, in chunks, the log entries between a partition's state snapshot and the cut. Raises DamagedBackup."""
+    for chunk in _read_tail_file(directory, held):
+        assert held.tail is not None
+        if entries := tuple(entry for entry in chunk if entry.index <= held.tail.last_index):
+            yield entries
+
+
+def read_late_batches(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
+    """Yield the entries with which a restore continues a partition's log after the cut (``late_batches``). Raises
     DamagedBackup.
     """
+    if held.tail is None or held.topic.kind is not TopicKind.RECORDS:
+        return
+    cut_chain = _read_head(directory, held).chain
+    entries = chain.from_iterable(_read_tail_file(directory, held))
+    for entry in entries:
+        if entry.index <= held.tail.last_index:
+            cut_chain = entry.chain
+        elif is_plain_batch(entry):
+            machine = rebuild_state_machine(directory, held)
+            assert isinstance(machine, PartitionMachine)
+            yield from append_late_batches(machine, cut_chain, chain([entry], filter(is_plain_batch, entries)))
+
+
+def _read_tail_file(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
     if held.tail is None:
         return
-    head = next(read_parts(directory, held.file), None)
-    if not isinstance(head, SnapshotHead):
-        raise DamagedBackup(f"{held.name} does not begin with a header")
+    head = _read_head(directory, held)
     index = head.meta.index
-    chain = head.chain
+    previous_chain = head.chain
     for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
-        entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
-        for entry in entries:
-            if entry.index != index + 1 or entry.is_placeholder or not is_chain_hash_valid(chain, entry):
+        for entry in part.entries:
+            if entry.index != index + 1 or entry.is_placeholder or not is_chain_hash_valid(previous_chain, entry):
                 raise DamagedBackup(f"{held.name}: entry {entry.index} does not follow from the previous entry")
             index = entry.index
-            chain = entry.chain
-        if entries:
-            yield entries
-    if index != held.tail.last_index:
+            previous_chain = entry.chain
+        yield part.entries
+    if index < held.tail.last_index:
         raise DamagedBackup(f"{held.name}: the log ends before entry {held.tail.last_index}")
 
 
+def _read_head(directory: Path, held: PartitionContents) -> SnapshotHead:
+    head = next(read_parts(directory, held.file), None)
+    if not isinstance(head, SnapshotHead):
+        raise DamagedBackup(f"{held.name} does not begin with a header")
+    return head
+
+
 def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
-    """Yield all log entries that the backup holds for a partition. Raises DamagedBackup."""
+    """Yield a partition's log entries up to the cut. Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
             yield from part.entries
@@ -389,11 +416,11 @@ def _check_partition(directory: Path, held: PartitionContents) -> PartitionCheck
 
 
 def _read_end_offset(directory: Path, held: PartitionContents) -> Offset:
-    """Return the next offset of a partition in the backup. Only the entries after its state snapshot are read or, if
+    """Return the next offset of a partition at the cut. Only the entries after its state snapshot are read or, if
     there are none, the start of the snapshot.
     """
-    if held.tail is not None:
-        return max(entries[-1].next_offset for entries in read_tail(directory, held))
+    if ends := [entries[-1].next_offset for entries in read_tail(directory, held)]:
+        return ends[-1]
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotState):
             machine = PartitionMachine()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import chain
 
 from google.protobuf.message import DecodeError
 
@@ -14,8 +15,15 @@ from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIO
 from raftmq.core.records.compacted_segment import CorruptSegment, SegmentSummary, WholeBatch, decode_kept_record
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import CorruptBatch
-from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, rebuild_state_machine
+from raftmq.node.backup.backup_reader import (
+    Backup,
+    PartitionContents,
+    read_entries,
+    read_late_batches,
+    rebuild_state_machine,
+)
 from raftmq.node.backup.file_format import DamagedBackup, read_parts
+from raftmq.node.backup.late_batches import is_plain_batch
 from raftmq.node.backup.transaction_outcomes import Outcomes
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotHead, SnapshotSegment
 from raftmq.v1 import types_pb2
@@ -46,7 +54,8 @@ def committed_records(
     except (CorruptSegment, DecodeError) as error:
         raise DamagedBackup(f"{held.name}: {error}") from error
     visible = BatchFilter(_aborted_transactions(backup, held, outcomes))
-    for entry in read_entries(backup.directory, held):
+    late = filter(is_plain_batch, read_late_batches(backup.directory, held))
+    for entry in chain(read_entries(backup.directory, held), late):
         if entry.kind is EntryKind.DATA and entry.next_offset > log_from:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if visible.is_visible(header, entry.base_offset):

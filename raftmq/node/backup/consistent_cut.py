@@ -8,7 +8,6 @@ the backup reads the *tail* of each log, the entries after its state, and keeps 
    ``transaction_progress``).
 2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
    markers that made them readable. A chain of transactional programs therefore still processes each record once.
-3. If the cut contains an entry that marks dead letters as copied, it contains the copies.
 
 **Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that all
 writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided one,
@@ -20,13 +19,13 @@ are in the cut. A write belongs to a transaction if it was acknowledged before t
 acknowledged before. The cut never moves backwards.
 
 **Completeness.** The rules can only be applied to entries that have been read. The cut is final once a whole round of
-reading has added no step to it. That round started after every step in the cut had happened, so it saw all earlier
-steps.
+reading has added no step to it, and no entry that the round itself has read. That round started after every entry in
+the cut was committed, so it saw all earlier steps, and the copies of all moved messages (``late_batches``).
 
-**Termination.** Let T be the moment at which the last state was read. Rules 1 and 2 only add entries that were
-committed before an entry of the cut, so the cut never passes T, however busy the cluster is. The first round reads
-beyond T, and the second one confirms the result. More rounds are needed only if a state has to be read again, or if
-rule 3 moves the cut of a dead-letter topic that takes part in transactions.
+**Termination.** Let T be the moment at which the last state was read. The rules only add entries that were committed
+before an entry of the cut, so the cut never passes T, however busy the cluster is. The first round reads beyond T, and
+the second one confirms the result. If a state is read later than the others, one round brings all logs up to that time
+(`catch_up`), and T is the end of that round.
 
 This module does no I/O.
 """
@@ -45,7 +44,7 @@ from raftmq.core.consumer_groups import commands as group_commands
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.partition import commands as partition_commands
-from raftmq.core.partition.queues.commands import AckInTransaction, MarkDeadLettersRouted, QueueCommand
+from raftmq.core.partition.queues.commands import AckInTransaction, QueueCommand
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import TRANSACTION_VERSION
@@ -53,6 +52,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
+from raftmq.node.backup.late_batches import is_plain_batch
 from raftmq.node.backup.transaction_progress import (
     Participant,
     Phase,
@@ -79,14 +79,15 @@ class Tail:
     """The entries of one log that follow its state snapshot. It replays them and records where transactional writes,
     commits and offset commits occur, so that the backup can end between transactions.
 
-    `stage` is the log's place in the order of reading (``job.split_into_stages``). `machine` is modified.
+    `machine` is modified.
     """
 
-    def __init__(self, key: TopicPartition, stage: int, machine: LogMachine) -> None:
+    def __init__(self, key: TopicPartition, machine: LogMachine) -> None:
         self.key = key
-        self.stage = stage
         self.machine = machine
         self.start = self.cut = machine.applied_index
+        self.read_before_round = self.start
+        """The last index that had been read when the current round began."""
         self.steps = deque[_LoggedStep]()
         """The steps that are not in the cut yet, ordered by index. Steps from the state snapshot have the index
         `start`."""
@@ -94,12 +95,10 @@ class Tail:
         """The WROTE steps whose number is still a lower bound."""
         self.offsets = deque[tuple[LogIndex, TopicPartition, int]]()
         """The offsets that transactions committed, by index."""
-        self.routed = deque[LogIndex]()
-        """The indexes at which dead letters were recorded as copied."""
         self.stable: list[tuple[int, LogIndex]] = []
         """Each last stable offset of a partition, with the index at which it was reached."""
         self.last_plain_batch = self.start
-        """The index of the last batch outside of transactions. Dead letters arrive in such batches."""
+        """The index of the last batch that a restore would keep although it follows the cut."""
         self.producers: dict[ProducerId, TransactionStep] = {}
         """The latest step of each producer that a transaction coordinator knows."""
         self.enlisted: dict[ProducerId, dict[TransactionBoundary, frozenset[Participant]]] = {}
@@ -124,34 +123,16 @@ class Tail:
                     if isinstance(result, Transaction):
                         self._record_coordinator_steps(result)
 
-    def assume_dependencies(self) -> None:
-        """Make the backup include the records in other partitions that this partition's state snapshot depends on:
-        those below consumer groups' committed offsets, and the copies of its dead letters in dead-letter topics.
-
-        This is needed when the snapshot was read after those of later stages. See rules 2 and 3 in the module
-        docstring.
-        """
-        if isinstance(self.machine, GroupsMachine):
-            for name, producer_id in self.machine.producers:
-                if (group := self.machine.groups.get(name)) is not None:
-                    offsets = [(key, committed.position) for key, committed in group.offsets.items()]
-                    offsets += group.pending.for_producer(producer_id).items()
-                    self.offsets += [(self.start, key, position.offset) for key, position in offsets]
-        elif isinstance(self.machine, PartitionMachine) and self.machine.queues:
-            self.routed.append(self.start)
-
     def _apply_to_partition(self, machine: PartitionMachine, entry: LogEntry) -> None:
         producer_ids: set[ProducerId] = set()
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             producer_ids.add(ProducerId(types_pb2.BatchHeader.FromString(entry.inline).producer_id))
-        elif entry.kind is EntryKind.DATA:
+        elif is_plain_batch(entry):
             self.last_plain_batch = entry.index
         elif entry.kind is EntryKind.COMMAND:
             command = partition_commands.decode(entry.inline, entry.version)
             ops = command.ops if isinstance(command, QueueCommand) else ()
             producer_ids.update(op.producer_id for op in ops if isinstance(op, AckInTransaction))
-            if any(isinstance(op, MarkDeadLettersRouted) for op in ops):
-                self.routed.append(entry.index)
         before = {number: machine.producers.get(number, entry.log_tick) for number in sorted(producer_ids)}
         machine.apply(entry)
         for producer_id, old in before.items():
@@ -217,20 +198,29 @@ class ConsistentCut:
     def has_transactions(self) -> bool:
         return bool(self._latest_producer_steps)
 
-    def needs_another_read_round(self) -> bool:
-        """Return whether the backup must read the new entries of all logs once more, because a state snapshot that was
-        just added may depend on transactional writes or commits in them.
-        """
-        return any(tail.steps and tail.steps[0].index <= tail.cut for tail in self.tails.values())
+    @property
+    def precedes_round(self) -> bool:
+        """Whether all entries in the cut had been read before the current round began."""
+        return all(tail.cut <= tail.read_before_round for tail in self.tails.values())
+
+    def begin_round(self) -> None:
+        for tail in self.tails.values():
+            tail.read_before_round = tail.machine.applied_index
+
+    def catch_up(self) -> bool:
+        """Move the cut to the end of what has been read, and return whether it has moved."""
+        behind = [tail for tail in self.tails.values() if tail.cut < tail.machine.applied_index]
+        for tail in behind:
+            tail.cut = tail.machine.applied_index
+        return bool(behind)
 
     def advance(self, *, has_all_coordinators: bool) -> bool:
-        """Move the end point of each log in the backup forward as far as consistency requires, and return whether these
-        end points are final.
+        """Move the cut forward as far as transactions require, and return whether that has added a step or an entry.
 
         Call this after each round that has read the new entries of all logs, stage by stage.
         """
-        before = dict(self._latest_producer_steps)
         tails = list(self.tails.values())
+        before = dict(self._latest_producer_steps), [tail.cut for tail in tails]
         self._assign_writes_to_transactions(tails)
         producer_ids = {producer_id for tail in tails for producer_id in tail.producers}
         if has_all_coordinators:
@@ -244,9 +234,7 @@ class ConsistentCut:
             for tail in tails:
                 tail.cut = max(tail.cut, self._index_required_by_steps(tail), self._index_required_by_offsets(tail))
             if cuts == [tail.cut for tail in tails]:
-                break
-        self._include_consumed_partitions(tails)
-        return self._latest_producer_steps == before
+                return (self._latest_producer_steps, cuts) != before
 
     @staticmethod
     def _assign_writes_to_transactions(tails: Sequence[Tail]) -> None:
@@ -269,8 +257,8 @@ class ConsistentCut:
 
     def _record_dependencies(self, tail: Tail) -> None:
         """Record which entries of other partitions the backup needs to stay consistent with the entries just included
-        from this log: earlier transaction steps of the same producers, records below consumer groups' committed
-        offsets, and copies of dead letters.
+        from this log: earlier transaction steps of the same producers, and records below consumer groups' committed
+        offsets.
         """
         while tail.steps and tail.steps[0].index <= tail.cut:
             tail_step = tail.steps.popleft()
@@ -280,11 +268,6 @@ class ConsistentCut:
         while tail.offsets and tail.offsets[0][0] <= tail.cut:
             _, key, offset = tail.offsets.popleft()
             self._required_offsets.setdefault(key, set()).add(offset)
-        if tail.routed and tail.routed[0] <= tail.cut:
-            tail.routed = deque(index for index in tail.routed if index > tail.cut)
-            for other in self.tails.values():
-                if other.stage > tail.stage:
-                    other.cut = max(other.cut, other.last_plain_batch)
 
     def _index_required_by_steps(self, tail: Tail) -> LogIndex:
         """Return the index up to which the backup must include this log, so that no producer has a step of a
@@ -306,16 +289,3 @@ class ConsistentCut:
         reached = {offset for offset in required if tail.stable and offset <= tail.stable[-1][0]}
         required -= reached
         return tail.stable[bisect_left(tail.stable, max(reached), key=itemgetter(0))][1] if reached else tail.cut
-
-    @staticmethod
-    def _include_consumed_partitions(tails: Sequence[Tail]) -> None:
-        """If the backup now includes more of a consumer group coordinator's log, also include all records read so far
-        from the partitions that have no transaction or dead-lettering left to consider.
-
-        The coordinator's log may now include newer non-transactional offset commits, and the output of those consumers
-        should not be older than their offsets.
-        """
-        if any(isinstance(tail.machine, GroupsMachine) and tail.cut > tail.start for tail in tails):
-            for tail in tails:
-                if not tail.steps and not tail.routed:
-                    tail.cut = max(tail.cut, tail.last_plain_batch)

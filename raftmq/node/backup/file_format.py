@@ -8,7 +8,7 @@
                            be used
       metadata             the log of the controller's group, after a snapshot if the log was truncated
       partitions/<group>   state and log of one partition
-      partitions/<group>.tail   the log entries between that state and the consistent cut, if there are any
+      partitions/<group>.tail   the log entries after that state, if the cut or a late batch needs any
 
 A file consists of "RMQB", the format (u16), and frames: length (u32), CRC-32C (u32), and a part of a snapshot, encoded
 as for the network (``node/transport/snapshot_codec.py``). Numbers are big-endian. In a partition's file the state
@@ -139,7 +139,7 @@ class Manifest:
     has_consistent_cut: bool = False
     """Whether the cluster uses transactions, and the logs end at a consistent cut."""
     tails: tuple[FileEntry, ...] = ()
-    """The tail files, sorted by group. `last_index` is the cut; entries after it are ignored."""
+    """The tail files, sorted by group. `last_index` is the cut, after which only ``late_batches`` count."""
     has_metadata_snapshot: bool = False
     """Whether the metadata file starts with a snapshot."""
     has_paged_state: bool = False

@@ -1,12 +1,12 @@
 """Makes a backup of a running cluster. It reads the partitions' states first, then their logs, and the metadata last.
 
-The backup reads a partition's state first and its log later. In between, the log may lose its oldest records, by
-retention or because a queue has finished with them. Then the backup reads the state again, and also the states of all
-partitions in later stages (see ``stages``).
+Right after the states, while there are few of them, the backup reads the entries that follow each state: the *tail*.
+It goes on in rounds until ``consistent_cut`` has found a consistent cut. The last round also yields the batches that
+keep a moving message from being lost (``late_batches``).
 
-If the cluster uses transactions, the backup also reads the entries that follow each state, until ``consistent_cut`` has
-found a consistent cut. It does so right after the states, while these tails are short, and again if a state was read
-again.
+Copying the logs can take long. Meanwhile a log may lose its oldest records, by retention or because a queue has
+finished with them, so that its state must be read again. Partitions may be added, and queues deleted. Each of these can
+show that a message has left a queue, so the backup then makes another pass, which reads the tails again.
 
 If a partition cannot be read because its disks are lost or damaged, the other partitions are still backed up, and the
 manifest lists it as missing.
@@ -22,6 +22,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from itertools import compress, count
 from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
@@ -50,7 +51,7 @@ from raftmq.node.backup.partition_task import (
     TailCopy,
     Unreadable,
 )
-from raftmq.node.backup.stages import split_into_stages, stages_for_added_partitions
+from raftmq.node.backup.stages import added_partitions, split_into_stages
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
@@ -82,6 +83,9 @@ RETAKEN_MAX = 20
 """How many times the backup tries to copy a partition's log before it gives up."""
 ROUNDS_MAX = 100
 """How many times the backup reads the tails of all logs before it gives up on a consistent cut."""
+PASSES_MAX = 5
+"""After this many passes, the backup leaves out topics that are created, because it would otherwise never end. Only a
+message that has moved through as many new topics, one for each pass, can be in such a topic."""
 
 
 class BackupSource(Protocol):
@@ -155,20 +159,8 @@ class BackupJob:
         """
         self._out.begin()
         began_ms = self.now_ms()
-        metadata = self._out.create(CONTROLLER_GROUP)
-        metadata = await self._read_metadata(metadata)
-        stages = split_into_stages(self._metadata.image)
-        wanted = [partition for stage in stages for partition in stage]
-        while stages:
-            self.progress.partitions = len(wanted)
-            had_coordinators = self._uses_transactions
-            has_moved = await self._back_up_stages(stages, wanted)
-            metadata = await self._read_metadata(metadata)
-            # Transactions in the cut may have written to topics that were created since the metadata was last read.
-            with_new_topics = has_moved or self._uses_transactions != had_coordinators
-            stages = stages_for_added_partitions(self._metadata.image, wanted, with_new_topics=with_new_topics)
-            already_wanted = set(wanted)
-            wanted += [partition for stage in stages for partition in stage if partition not in already_wanted]
+        wanted = list[PartitionTask]()
+        metadata = await self._read_in_passes(wanted)
         missing = self._discard_unreadable_partitions(wanted)
         copies = [task.state for task in sorted(wanted, key=lambda task: task.group) if isinstance(task.state, Copied)]
         manifest = Manifest(
@@ -191,25 +183,40 @@ class BackupJob:
         await self._out.end(manifest)
         return manifest
 
-    async def _back_up_stages(self, stages: Sequence[Sequence[PartitionTask]], wanted: Sequence[PartitionTask]) -> bool:
-        """Back up the lists of partitions in `stages`, one list after another, and choose where each log in `wanted`
-        ends so that no transaction is split. Return whether more log entries had to be read for that.
-        """
-        for stage in stages:
-            await self._read_state_snapshots(stage)
-        has_moved = await self._find_consistent_cut(wanted)
-        # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
-        await for_each_limited(
-            [task for task in wanted if task.topic.kind is TopicKind.TRANSACTIONS], self._copy_log, self.at_once
-        )
-        is_retaken = False
-        for stage in stages:
-            if is_retaken:
-                await self._read_state_snapshots(
-                    [task for task in stage if task.topic.kind is not TopicKind.TRANSACTIONS]
-                )
-            is_retaken = any(await for_each_limited(stage, self._copy_log, self.at_once)) or is_retaken
-        return await self._find_consistent_cut(wanted) or has_moved
+    async def _read_in_passes(self, wanted: list[PartitionTask]) -> GroupCopy:
+        """Back up all partitions, and add them to `wanted`. Returns the file that holds the metadata."""
+        metadata = await self._read_metadata(self._out.create(CONTROLLER_GROUP))
+        added = added_partitions(self._metadata.image, wanted, with_new_topics=True)
+        catches_up = False
+        for passes in count(1):
+            wanted += added
+            self.progress.partitions = len(wanted)
+            for stage in split_into_stages(added):
+                await self._read_state_snapshots(stage)
+            has_moved = await self._read_tails(wanted, catches_up=catches_up)
+            if not (added or has_moved):
+                break  # The metadata is still newer than the cut, and late batches refer to nothing in it.
+            retaken = await self._copy_logs(added)
+            queue_groups = self._metadata.image.queue_groups
+            had_coordinators = self._uses_transactions
+            metadata = await self._read_metadata(metadata)
+            image = self._metadata.image
+            with_new_topics = passes < PASSES_MAX or has_moved or self._uses_transactions != had_coordinators
+            added = added_partitions(image, wanted, with_new_topics=with_new_topics)
+            has_later_state = self._may_depend_on_others(retaken) or any(map(_is_coordinator, added))
+            if not (added or has_later_state or queue_groups.keys() - image.queue_groups.keys()):
+                break
+            # Only the first pass is long. Without catching up, every move during it would be restored as a duplicate.
+            catches_up = passes == 1 or has_later_state
+        return metadata
+
+    def _may_depend_on_others(self, tasks: Iterable[PartitionTask]) -> bool:
+        """Return whether the state of one of these partitions can show progress that needs records in another."""
+        queues = self._topics_with_queues()
+        return any(self._uses_transactions or _is_coordinator(task) or task.topic.topic_id in queues for task in tasks)
+
+    def _topics_with_queues(self) -> set[int]:
+        return {group.topic_id for group in self._metadata.image.queue_groups.values()}
 
     # -- metadata ----------------------------------------------------------------------------------------------------
 
@@ -389,6 +396,15 @@ class BackupJob:
             raise DataLoss("the log entries received for a partition's backup do not end where its snapshot ends")
         return Copied(file, head, file.finish(task.topic.name, task.partition.partition, last))
 
+    async def _copy_logs(self, tasks: Iterable[PartitionTask]) -> list[PartitionTask]:
+        """Copy these partitions' logs, and return the partitions whose state had to be read again.
+
+        Coordinators and queues come first, because their logs are soon truncated.
+        """
+        queues = self._topics_with_queues()
+        ordered = sorted(tasks, key=lambda task: (not _is_coordinator(task), task.topic.topic_id not in queues))
+        return list(compress(ordered, await for_each_limited(ordered, self._copy_log, self.at_once)))
+
     async def _copy_log(self, task: PartitionTask) -> bool:
         """Copy a partition's log up to the index of its state snapshot. Returns whether the snapshot had to be read
         again."""
@@ -414,36 +430,44 @@ class BackupJob:
         """
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
-    async def _find_consistent_cut(self, wanted: Sequence[PartitionTask]) -> bool:
-        """Read new log entries until the backup has a transactionally consistent end point in every log. Returns
-        whether any had to be read. Raises Unavailable."""
-        if not self._uses_transactions:
+    async def _read_tails(self, wanted: Sequence[PartitionTask], *, catches_up: bool) -> bool:
+        """Read the new entries of all logs until the cut is final, and return whether it has moved. With `catches_up`,
+        it includes all entries of the first round. Raises Unavailable.
+        """
+        if isinstance(self.source, DiskSource):
             return False
-        self._add_partitions_to_cut(wanted)
-        if not self._cut.needs_another_read_round():
-            return False
+        has_moved = False
         for _ in range(ROUNDS_MAX):
-            for stage in sorted({task.stage for task in wanted}):
-                await self._copy_tails([task for task in wanted if task.stage == stage and task.is_readable])
+            self._cut.begin_round()
+            is_retaken = False
+            for stage in split_into_stages(task for task in wanted if task.is_readable):
+                is_retaken |= await self._copy_tails(stage)
             self._add_partitions_to_cut(wanted)
-            self._cut_ms = max(self._cut_ms, self.now_ms())
-            if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
-                return True
-        raise Unavailable(
-            "cannot take a consistent backup: logs with transactions are truncated faster than they can be read"
-        )
+            has_moved |= (catches_up or is_retaken) and self._cut.catch_up()
+            has_advanced = self._uses_transactions and self._cut.advance(
+                has_all_coordinators=_has_all_coordinators(wanted)
+            )
+            if not (is_retaken or has_advanced) and self._cut.precedes_round:
+                return has_moved
+            has_moved |= is_retaken or not self._cut.precedes_round
+            catches_up = False
+        raise Unavailable("cannot take a consistent backup: logs are truncated faster than they can be read")
 
     def _add_partitions_to_cut(self, wanted: Iterable[PartitionTask]) -> None:
-        """Register each partition whose state snapshot has been read with ``ConsistentCut``, which chooses where its
-        log ends in the backup so that no transaction is split.
-        """
-        tails = [_ensure_tail_copy(task).tail for task in wanted if task.is_readable]
+        """Register the tails with ``ConsistentCut``. Without transactions, idle partitions need no replay."""
+        tails = [
+            _ensure_tail_copy(task).tail
+            for task in wanted
+            if isinstance(task.state, StateRead | Copied) and (task.state.tail or self._uses_transactions)
+        ]
         self._cut.tails = {tail.key: tail for tail in tails}
 
-    async def _copy_tails(self, stage: Sequence[PartitionTask]) -> None:
+    async def _copy_tails(self, stage: Sequence[PartitionTask]) -> bool:
         """Read the new entries of these partitions, up to the current end of each log. If that fails for a partition,
         for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
+        Returns whether such a state needs another round.
         """
+        copies = {task: task.state for task in stage if isinstance(task.state, Copied)}
         ends = await self._find_log_ends(stage)
         copied = dict(
             zip(
@@ -453,18 +477,23 @@ class BackupJob:
             )
         )
         failed = [task for task in stage if not (copied.get(task) or isinstance(task.state, Gone))]
+        for task, copy in copies.items():
+            if isinstance(task.state, Gone):  # The backup's metadata may be older than the deletion, and decides.
+                self._set_task_state(task, copy)
         for task in failed:
             self._set_task_state(task, Pending())
         await self._read_state_snapshots(failed)
         await for_each_limited(failed, self._copy_log, self.at_once)
-        for task in failed:
-            if task.is_readable:
-                _ensure_tail_copy(task).tail.assume_dependencies()
+        return self._may_depend_on_others(task for task in failed if task.is_readable)
 
     async def _copy_tail(self, task: PartitionTask, end: _LogEnd) -> bool:
         """Copy and replay the log entries that follow a partition's state snapshot, up to `end`. Returns False if they
         cannot be read.
         """
+        assert isinstance(task.state, StateRead | Copied)
+        if end.last_index <= task.state.head.meta.index:
+            return True
+        self._cut_ms = max(self._cut_ms, self.now_ms())
         copy = _ensure_tail_copy(task)
         while (first := LogIndex(copy.tail.machine.applied_index + 1)) <= end.last_index:
             try:
@@ -486,13 +515,13 @@ class BackupJob:
         return True
 
     def _finish_tails(self, wanted: Iterable[PartitionTask]) -> tuple[FileEntry, ...]:
-        """Finish the files of log entries that follow each partition's state snapshot, and delete those that the backup
-        does not need for transactional consistency.
+        """Finish the files of log entries that follow each partition's state snapshot, and delete those that have
+        neither a part of the cut nor a late batch.
         """
         kept = []
         for task in sorted(wanted, key=lambda task: task.group):
             copy = task.state.tail if isinstance(task.state, Copied) else None
-            if copy and copy.file and copy.tail.cut > copy.tail.start:
+            if copy and copy.file and max(copy.tail.cut, copy.tail.last_plain_batch) > copy.tail.start:
                 kept.append(copy.file.finish(task.topic.name, task.partition.partition, copy.tail.cut))
             else:
                 self._out.discard_copy(task.group, is_tail=True)
@@ -505,8 +534,8 @@ class BackupJob:
         self._count_bytes_read(len(data))
         return () if start > first else decode_entries(data, group, first)
 
-    def _count_bytes_read(self, count: int) -> None:
-        self.progress.bytes += count
+    def _count_bytes_read(self, size: int) -> None:
+        self.progress.bytes += size
         self.on_progress(self.progress)
 
 
@@ -527,9 +556,8 @@ def _ensure_tail_copy(task: PartitionTask) -> TailCopy:
     assert isinstance(state, StateRead | Copied)
     if state.tail is None:
         machine = read_state(state.file.parts(), task.topic.kind, task.name)
-        tail = Tail(TopicPartition(task.topic.topic_id, task.partition.partition), task.stage, machine)
+        tail = Tail(TopicPartition(task.topic.topic_id, task.partition.partition), machine)
         state.tail = TailCopy(tail, state.head.chain)
-    state.tail.tail.stage = task.stage
     return state.tail
 
 
@@ -537,6 +565,10 @@ def _can_extend_earlier_copy(earlier: EarlierCopy, head: SnapshotHead) -> bool:
     """Return whether an earlier copy has the compacted segment and the start of the log that belong to `head`."""
     overlaps = earlier.first_index <= head.raft_start <= earlier.head.meta.index <= head.meta.index
     return overlaps and earlier.head.base == head.base
+
+
+def _is_coordinator(task: PartitionTask) -> bool:
+    return task.topic.kind is not TopicKind.RECORDS
 
 
 def _has_all_coordinators(wanted: Iterable[PartitionTask]) -> bool:

@@ -3,7 +3,7 @@
 ::
 
     Pending ──> StateRead ──> Copied
-       ^            │           │       the log was truncated, or an earlier stage was read again
+       ^            │           │       the log was truncated
        └────────────┴───────────┘
 
 Any state can turn into `Gone`, which is final, or into `Unreadable`, which a retry turns into `Pending`.
@@ -24,7 +24,7 @@ from raftmq.node.io_interfaces import SnapshotHead
 
 @dataclass(slots=True)
 class TailCopy:
-    """The entries after a state. They are read only if the cluster uses transactions."""
+    """The entries after a state."""
 
     tail: Tail
     chain: bytes
@@ -76,7 +76,6 @@ State = Pending | StateRead | Copied | Unreadable | Gone
 class PartitionTask:
     topic: TopicRecord
     partition: PartitionRecord
-    stage: int = 0
     state: State = field(default_factory=Pending)
     may_extend: bool = True
     """Whether the destination's earlier copy can be used, as far as is known."""

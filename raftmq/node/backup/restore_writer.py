@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from pathlib import Path
 
 from raftmq.common.frozen_dataclass import frozen
@@ -30,7 +31,13 @@ from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionFileReader, read_tail
+from raftmq.node.backup.backup_reader import (
+    METADATA_GENERATION,
+    Backup,
+    PartitionFileReader,
+    read_late_batches,
+    read_tail,
+)
 from raftmq.node.backup.file_format import NoBackup
 from raftmq.node.backup.restore_log_fixups import (
     LogAppender,
@@ -218,7 +225,8 @@ def fill(
         for ops in parts.entries():
             writer.write(ops)
         snapshot, end = parts.snapshot, parts.snapshot.end
-        for entries in read_tail(backup.directory, partition):  # The node applies them when it starts.
+        late = ((entry,) for entry in read_late_batches(backup.directory, partition))
+        for entries in chain(read_tail(backup.directory, partition), late):  # The node applies them when it starts.
             writer.write([PutEntries(snapshot.generation, entries)])
             end = entries[-1]
         machine = parts.final_machine()

@@ -32,6 +32,7 @@ from raftmq.node.controller.reassignment_driver import DryRunOperation, Operatio
 from raftmq.node.controller.recovery import LostGroup, QuorumRecovery
 from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.repair.repairer import Repairer
+from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.node.transport.codec import NUMBER_MAX
 from raftmq.node.transport.snapshot_codec import encode_part
@@ -291,11 +292,17 @@ class BackupService:
         """Return the last applied index of a Raft group. The read is linearizable."""
         group_id = GroupId(request.group_id)
         bounds = await self._view.local_partitions.bounds(group_id, context.cap_to_remaining(LIMIT_MS))
+        replica = self._hold_log_after_end(group_id)
+        header = self._view.header(group_id, bounds.term)
+        return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
+
+    def _hold_log_after_end(self, group_id: GroupId) -> Replica:
+        """Return the local replica, and keep its next entries for the backup that is about to learn of its end."""
         replica = self._view.replicas.group(group_id)
         if replica is None:
             raise NotReady("the replica has just been removed from this node")
-        header = self._view.header(group_id, bounds.term)
-        return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
+        self._view.local_partitions.hold_for_backup(replica)
+        return replica
 
     def _route_list_log_ends(self, request: backup_pb2.ListLogEndsRequest) -> FanOut:
         if len(request.group_ids) > LOG_ENDS_MAX:
@@ -324,9 +331,7 @@ class BackupService:
 
         async def end_of(group_id: GroupId) -> backup_pb2.LogEnd:
             await self._view.local_partitions.bounds(group_id, context.cap_to_remaining(QUORUM_LIMIT_MS))
-            replica = self._view.replicas.group(group_id)
-            if replica is None:
-                raise NotReady("the replica has just been removed from this node")
+            replica = self._hold_log_after_end(group_id)
             try:
                 last = replica.header(replica.machine.applied_index)
             except StorageError as error:

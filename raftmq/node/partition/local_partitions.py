@@ -320,6 +320,10 @@ class LocalPartitions(PartitionReader):
             )
         return bounds
 
+    def hold_for_backup(self, replica: Replica) -> None:
+        """Keep the entries that follow the applied ones for a while (``backup_holds``)."""
+        self.maintenance.backup_holds.on_end_reported(replica.id, replica.machine.applied_index, self._clock.tick())
+
     def _stamp(self, replica: Replica) -> Stamp:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 

@@ -44,6 +44,7 @@ from raftmq.core.records.state_machine import StateMachine
 from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
+from raftmq.node.partition.backup_holds import BackupHolds
 from raftmq.node.partition.clock_checkpoints import clock_checkpoint_proposal, has_timers, is_checkpoint_due
 from raftmq.node.partition.compaction.policy import CompactionSettings, Compactor
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
@@ -162,6 +163,7 @@ class LogMaintenance:
         self._save_needed_records: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self._queue_ids_of: Callable[[GroupId], Iterable[QueueId]] = lambda group: ()
         self.compactor = Compactor(lambda group, below: self._save_needed_records(group, below))
+        self.backup_holds = BackupHolds()
         self.overflows = Overflows()
         """Counts of the records that depth limits rejected or dropped."""
         self._groups_removing_acked: set[GroupId] = set()
@@ -268,6 +270,7 @@ class LogMaintenance:
         self._dedup_windows_to_check.discard(group_id)
         self.changed_queues.discard(group_id)
         self._prepared_trims.pop(group_id, None)
+        self.backup_holds.release(group_id)
 
     def tune(
         self,
@@ -523,7 +526,8 @@ class LogMaintenance:
         )
 
     def _first_needed_index(self, replica: Replica, now: Tick) -> LogIndex:
-        return replica.first_needed_index(now, self._replica_silence_max)
+        by_replicas = replica.first_needed_index(now, self._replica_silence_max)
+        return min(by_replicas, self.backup_holds.first_needed_index(replica.id, now) or by_replicas)
 
 
 def _first_trim_step(replica: Replica, command: TrimCommand) -> TrimCommand:

@@ -32,6 +32,7 @@ from raftmq.node.backup.file_format import Manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.restore_writer import fill, plan_restore
 from raftmq.node.io_interfaces import SnapshotEntries
+from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.backup_reader import BackupReader
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.settings import TopicSettings
@@ -102,11 +103,17 @@ class Running:
             return len(self.metadata.entries)
         if group_id != GROUP:
             raise UnknownPartition(f"no group {group_id}")
-        return self.world.group(self.world.elect()).machine.applied_index
+        return self._report_end().machine.applied_index
+
+    def _report_end(self) -> Replica:
+        node = self.world.nodes[NodeId(self.world.elect())]
+        replica = self.world.group(node.number)
+        node.maintenance.backup_holds.on_end_reported(GROUP, replica.machine.applied_index, self.world.time.tick())
+        return replica
 
     async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
         """Subclasses get no answer, so that their `log_end` is called."""
-        replica = self.world.group(self.world.elect())
+        replica = self._report_end()
         end = replica.header(replica.machine.applied_index)
         return {GROUP: (end.index, end.chain)} if type(self) is Running else {}
 

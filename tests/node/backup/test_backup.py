@@ -92,7 +92,8 @@ async def test_backup_copies_a_partition_again_if_retention_trims_its_log_mid_ba
     assert len(source.states) == 2
 
 
-async def test_backup_omits_topics_created_or_deleted_while_it_runs(tmp_path: Path) -> None:
+async def test_backup_omits_deleted_topics_and_those_created_during_its_last_pass(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("raftmq.node.backup.job.PASSES_MAX", 1)
     source = running()
     produce(source, b"kept")
     source.metadata.add(created(2, "deleted", 2))

@@ -12,6 +12,7 @@ from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline_reader import open_data_directory
+from raftmq.node.partition.backup_holds import HOLD_MS
 from raftmq.node.partition.compaction.policy import CompactionSettings
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
@@ -85,7 +86,7 @@ async def test_compaction_pauses_while_a_partition_is_backed_up(
     await back_up(source, tmp_path / "b")
     assert check(tmp_path / "b").is_sound
     assert len(source.states) == 1, "nothing had to be read again"
-    world.run(2 * TRIM_INTERVAL)
+    world.run(HOLD_MS + 2 * TRIM_INTERVAL)
     assert settled(world), "and then it goes on"
     assert len({table.check(number) for number in world.nodes}) == 1
 

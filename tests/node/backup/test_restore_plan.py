@@ -11,14 +11,11 @@ from raftmq.common.ids import GroupId, NodeId, ProducerId, ReplicaId, StoreId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
 from raftmq.core.metadata.events import OperationKind
-from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.topics import AlterTopic, TopicPolicy, alter_topic
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.restore_plan import RestorePlan, plan
-from raftmq.node.backup.stages import split_into_stages
-from raftmq.settings import QueueSettings
+from raftmq.node.backup.stages import added_partitions, split_into_stages
 from tests.node.backup.cluster import config, created, disk, registered
 
 
@@ -115,26 +112,12 @@ def test_restore_does_not_reuse_producer_topic_or_group_ids() -> None:
     assert (new.next_producer_id, new.next_topic_id, new.next_group_id) == (1001, 2, 4)
 
 
-def test_backup_reads_offsets_first_and_dead_letter_topics_after_their_sources() -> None:
-    groups = replace(created(1, "__groups", 1), kind=TopicKind.CONSUMER_GROUPS)
-    letters = [
-        QueueGroupSet(number, topic, "packers", QueueSettings(dead_letter_topic=target))
-        for number, topic, target in ((1, 3, "z"), (2, 2, "a"))
+def test_backup_reads_offsets_first_and_transaction_coordinators_last() -> None:
+    coordinators = replace(created(1, "__a", 1), kind=TopicKind.TRANSACTIONS)
+    groups = replace(created(2, "__z", 2), kind=TopicKind.CONSUMER_GROUPS)
+    tasks = added_partitions(image(coordinators, groups, created(3, "orders", 3, 4)), [], with_new_topics=True)
+    assert [[one.topic.name for one in stage] for stage in split_into_stages(tasks)] == [
+        ["__z"],
+        ["orders", "orders"],
+        ["__a"],
     ]
-    known = image(groups, created(2, "z", 2), created(3, "b", 3), created(4, "a", 4), *letters)
-    assert [[one.topic.name for one in stage] for stage in split_into_stages(known)] == [
-        ["__groups"],
-        ["b"],
-        ["z"],
-        ["a"],
-    ]
-
-
-def test_backup_order_follows_dead_letter_exchanges_and_handles_cycles() -> None:
-    settings = QueueSettings(dead_letter_exchange="dead")
-    known = image(
-        created(1, "z", 1), created(2, "a", 2), created(3, "b", 3), QueueGroupSet(1, 1, "packers", settings),
-        ExchangeDeclared("other", ExchangeKind.FANOUT), ExchangeDeclared("dead", ExchangeKind.FANOUT, "other"),
-        BindingAdded("dead", Binding("z")), BindingAdded("other", Binding("a")),
-    )  # fmt: skip
-    assert [[one.topic.name for one in stage] for stage in split_into_stages(known)] == [[], ["b", "z"], ["a"]]

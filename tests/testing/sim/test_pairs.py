@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -70,6 +71,19 @@ def test_simulation_with_transactions_queues_consumer_groups_and_a_backup_is_det
     first, second = (run_plan(plan_with(0, *chosen)) for _ in range(2))
     assert first.states["records restored"]
     assert (first.digest, first.states) == (second.digest, second.states)
+
+
+def test_simulation_notices_a_backup_that_loses_a_moving_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    def errors() -> Iterator[str]:
+        for seed in range(6):
+            plan = plan_with(seed, feature_catalog.BACKUP)
+            plan.pairs = replace(plan.pairs, moves_messages=True)
+            yield run_plan(plan).error
+
+    monkeypatch.setattr(run, "LIMIT_MICROS", 10_000_000)
+    assert not any(errors())
+    backups.backup_without_late_batches(monkeypatch)
+    assert any("lacks the moving messages" in error for error in errors())
 
 
 @pytest.mark.parametrize(

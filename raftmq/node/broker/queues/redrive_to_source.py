@@ -108,7 +108,9 @@ class MoveBackMethod:
     async def move_back(self, request: queue_pb2.MoveBackRequest, context: CallContext) -> queue_pb2.MoveBackResponse:
         move = _RedriveProgress(self._view, self._dispatcher, request, CallContext(context.deadline, context.caller))
         try:
-            await move.run(self._groups.group(request.topic, request.group).id)
+            group = self._groups.group(request.topic, request.group)
+            # A restored cluster can give an offset to another message, while it remembers the id of the first one.
+            await move.run(f"move back {self._view.controller.cluster_id} {group.id}")
         except RaftmqError as error:
             if move.response.moved:
                 error.outcome = Outcome.UNKNOWN
@@ -145,7 +147,7 @@ class _RedriveProgress:
         }
         self._held_delivery_tokens: set[bytes] = set()
 
-    async def run(self, group_id: int) -> None:
+    async def run(self, id_prefix: str) -> None:
         request = self._request
         call = self._dispatcher.call
         context = self._context
@@ -168,7 +170,7 @@ class _RedriveProgress:
                     topic=topic,
                     partition=partition,
                     records=[_restore_original_record(message.record) for message in batch],
-                    record_ids=[f"move back {group_id} {message.partition} {message.offset}" for message in batch],
+                    record_ids=[f"{id_prefix} {message.partition} {message.offset}" for message in batch],
                 )
                 await call(rpc_methods.PRODUCE, produce, context)
                 tokens = [message.token for message in batch]

@@ -15,6 +15,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
+from raftmq.node.backup.late_batches import FILLER
 from raftmq.testing.sim.pairs.client_history import Message, write_id_from_headers
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs, hidden_entries
@@ -118,7 +119,7 @@ def _decode_stored_messages(partition: int, entries: list[LogEntry]) -> Iterator
         if entry.kind is not EntryKind.DATA:
             continue
         header = types_pb2.BatchHeader.FromString(entry.inline)
-        if header.flags & FLAG_CONTROL:
+        if header.flags & FLAG_CONTROL or (header.producer_id == FILLER and entry.index in hidden):
             continue
         records = decode_records(header, entry.payload)
         for offset, record in zip(record_offsets(header, records, entry.base_offset), records, strict=True):

@@ -11,6 +11,8 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.pairs.feature_catalog import (
     ADDED_PARTITIONS,
+    BACKUP,
+    CONTINUOUS_BACKUP,
     FEATURES,
     REPLICA_MOVES,
     SHARE_GROUP,
@@ -32,6 +34,8 @@ SHARE = 0.5
 """The share of pair seeds among the seeds that would otherwise have only plain topics."""
 CALM_SHARE = 0.4
 """The share of pair seeds with few faults and a fast network, in which clients get more done."""
+MOVING_ONE_IN = 3
+"""One in this many seeds with a backup also has moving messages."""
 
 
 @frozen
@@ -52,6 +56,8 @@ class PairPlan:
     """How often leaders look for records to delete (retention) or compact."""
     restored_nodes: int = 1
     """The size of the cluster that a backup is restored to."""
+    moves_messages: bool = False
+    """Whether messages move between other topics meanwhile, which a backup must not lose."""
 
     def tune(self, node_core: NodeCore) -> None:
         """Configure a starting node to delete old records early, even while a replica is down."""
@@ -84,6 +90,7 @@ def draw_pair_plan(rng: Random, plan: Plan) -> PairPlan | None:
         limits_queue_group=rng.random() < 0.3,
         maintenance_ms=rng.choice((50, 200)),
         restored_nodes=rng.choice((1, 1, 3)),
+        moves_messages=(BACKUP in features or CONTINUOUS_BACKUP in features) and plan.seed % MOVING_ONE_IN == 0,
     )
 
 

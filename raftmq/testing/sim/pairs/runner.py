@@ -29,6 +29,7 @@ from raftmq.testing.sim.pairs.consumers import Member, RawRpcQueueWorker, messag
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC, PairPlan
 from raftmq.testing.sim.pairs.invariants import Checks, FinalRead
 from raftmq.testing.sim.pairs.mirror import MirrorRun
+from raftmq.testing.sim.pairs.moving_messages import MovingMessages
 from raftmq.testing.sim.pairs.producers import Writer
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
@@ -59,6 +60,7 @@ class PairRun:
         self._operator = Operator(context)
         self._mirror_run = MirrorRun(context)
         self._stream = StreamConsumer(context)
+        self._moving = MovingMessages(context)
         self._tasks: list[tuple[Process, ClientTask]] = []
         self._operator_tasks: list[asyncio.Task[None]] = []
         self._writer_tasks: list[asyncio.Task[None]] = []
@@ -74,10 +76,14 @@ class PairRun:
     def create_topic(self) -> None:
         """Create the topic."""
         self._finish("setup", self._operator.set_up)
+        if self._context.plan.moves_messages:
+            self._finish("moving setup", self._moving.set_up)
 
     def start(self) -> None:
         """Start the clients, and schedule the operations for random times during the faults."""
         self._start_clients()
+        if self._context.plan.moves_messages:
+            self._spawn_client("mover", self._moving.keep_moving)
         if feature_catalog.TIERED in self._context.features:
             cluster = self._cluster
             plan = self._cluster.plan
@@ -298,6 +304,8 @@ class PairRun:
         run = PairRun(Context(cluster, context.plan, context.features, journal, "restored-", pause_ms))
         try:
             cluster.start()
+            if context.plan.moves_messages and not self._moving.has_given_up_records():
+                run._finish("finder", lambda task: run._poll_until(partial(run._moving.describe_missing, task)))
             if not run._finish("lister", lambda task: _has_topic(task.client)):
                 overlaps = any(
                     recreation.invoked < backup.returned and backup.invoked < recreation.returned
