@@ -60,9 +60,13 @@ class PairPlan:
     """Whether messages move between other topics meanwhile, which a backup must not lose."""
 
     def tune(self, node_core: NodeCore) -> None:
-        """Configure a starting node to delete old records early, even while a replica is down."""
+        """Configure a starting node to delete old records early, even while a replica is down.
+
+        At this pace, a backup of busy queues ends only because leaders keep the newest entries for it.
+        """
         interval = self.maintenance_ms
-        node_core.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
+        held_bytes_max = None if BACKUP in self.features or CONTINUOUS_BACKUP in self.features else 0
+        node_core.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=held_bytes_max)
         node_core.maintenance.compactor.little_ms = 300
         node_core.controller.internal_partitions = 1
         node_core._expiry.INTERVAL_S = 0.5
