@@ -309,8 +309,10 @@ def headings(document: Path) -> set[str]:
 
 
 def test_no_tracked_file_is_larger_than_256_kib() -> None:
-    """Data, caches and environments are ignored by git; nothing large is tracked."""
-    large = [name(path) for path in tracked() if path.stat().st_size > 256 * 1024]
+    """Data, caches and environments are ignored by git; nothing large is tracked. The archive of a release's data may
+    have 1 MiB."""
+    archives = set(ROOT.glob("tests/integration/testdata/release-*.tar.xz"))
+    large = [name(path) for path in tracked() if path.stat().st_size > (1024 if path in archives else 256) * 1024]
     assert large == []
 
 
