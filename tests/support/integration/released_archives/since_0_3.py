@@ -66,23 +66,19 @@ async def transactions(client: raftmq.Client, notes: dict) -> None:
         ]
 
     states = {one.id: one.state for one in await client.transactions.list()}
-    assert (states) == (
-        {
-            "own-committed": "committed",
-            "own-aborted": "aborted",
-            "own-open": "open",
-            "kafka-ended": "committed",
-            "kafka-open": "open",
-        }
-    )
-    assert ([record.value for record in await read(client, "ledger")]) == ([b"own, committed", b"kafka, committed"])
-    assert (values(0)) == ([b"own, committed", b"kafka, committed"])
-    assert (values(0, "read_uncommitted")) == (
-        [b"own, committed", b"own, aborted", b"kafka, aborted", b"kafka, committed"]
-    )
-    assert ([values(1), values(2)]) == ([[], []])
+    assert states == {
+        "own-committed": "committed",
+        "own-aborted": "aborted",
+        "own-open": "open",
+        "kafka-ended": "committed",
+        "kafka-open": "open",
+    }
+    assert [record.value for record in await read(client, "ledger")] == [b"own, committed", b"kafka, committed"]
+    assert values(0) == [b"own, committed", b"kafka, committed"]
+    assert values(0, "read_uncommitted") == [b"own, committed", b"own, aborted", b"kafka, aborted", b"kafka, committed"]
+    assert [values(1), values(2)] == [[], []]
     _, [counts] = await client.queues.describe_group("invoices", "payers")
-    assert ((counts.leased, counts.acked)) == ((1, 0))
+    assert (counts.leased, counts.acked) == (1, 0)
 
     request = json.dumps({"transaction": notes["open"], "commit": True}).encode()
     call = urllib.request.Request(
@@ -99,11 +95,11 @@ async def transactions(client: raftmq.Client, notes: dict) -> None:
         return not await client.transactions.list("open", "committing", "aborting")
 
     await until(have_ended)
-    assert (values(1)) == ([b"own, open", b"behind"])
-    assert (values(2)) == ([b"behind", b"successor"])
-    assert (await offsets()) == ([2, 1])
+    assert values(1) == [b"own, open", b"behind"]
+    assert values(2) == [b"behind", b"successor"]
+    assert await offsets() == [2, 1]
     _, [counts] = await client.queues.describe_group("invoices", "payers")
-    assert ((counts.leased, counts.acked)) == ((0, 1))
+    assert (counts.leased, counts.acked) == (0, 1)
 
 
 async def compacted(client: raftmq.Client) -> None:
@@ -111,16 +107,16 @@ async def compacted(client: raftmq.Client) -> None:
     deletions = [(200 + n, b"%d" % n, None) for n in range(5)]
     for topic, wanted in (("prices", newest + deletions), ("carts", newest)):
         found = [record for record in await read(client, topic) if record.key != b"last"]
-        assert ([(record.offset, record.key, record.value) for record in found]) == (wanted)
-        assert ({record.headers for record in found if record.value}) == ({(("turn", b"9"),)})
-        assert ([(one.offset(), one.key(), one.value()) for one in by_kafka(topic, 0) if one.key() != b"last"]) == (
-            wanted
-        )
+        assert [(record.offset, record.key, record.value) for record in found] == wanted
+        assert {record.headers for record in found if record.value} == {(("turn", b"9"),)}
+        assert [(one.offset(), one.key(), one.value()) for one in by_kafka(topic, 0) if one.key() != b"last"] == wanted
     prices, carts = [await client.admin.describe_topic(topic) for topic in ("prices", "carts")]
-    assert ((prices.cleanup_policy, prices.max_compaction_lag_ms, prices.delete_retention_ms)) == (
-        ("compact", 1_000, YEARS_MS)
+    assert (prices.cleanup_policy, prices.max_compaction_lag_ms, prices.delete_retention_ms) == (
+        "compact",
+        1_000,
+        YEARS_MS,
     )
-    assert ((carts.cleanup_policy, carts.min_dirty_percent)) == (("compact_delete", 10))
+    assert (carts.cleanup_policy, carts.min_dirty_percent) == ("compact_delete", 10)
     async with client.producer("prices") as producer:
 
         async def is_compacted_again() -> bool:
@@ -130,7 +126,7 @@ async def compacted(client: raftmq.Client) -> None:
         await producer.send(b"new", b"5")
         await until(is_compacted_again)
     async with client.table("prices") as table:
-        assert (dict(table.items())) == ({key: value for _, key, value in newest} | {b"5": b"new", b"last": b"last"})
+        assert dict(table.items()) == {key: value for _, key, value in newest} | {b"5": b"new", b"last": b"last"}
 
 
 async def settings(client: raftmq.Client) -> None:
@@ -148,22 +144,20 @@ async def settings(client: raftmq.Client) -> None:
         lease_ms=12 * 3_600_000,
     )
     group, [counts] = await client.queues.describe_group("seldom", "all")
-    assert (group.settings) == (rules)
-    assert ((counts.purged, counts.backlog)) == ((1, 1))
-    assert ((await client.admin.describe_topic("seldom")).unused_ms) == (YEARS_MS)
+    assert group.settings == rules
+    assert (counts.purged, counts.backlog) == (1, 1)
+    assert (await client.admin.describe_topic("seldom")).unused_ms == YEARS_MS
     [exchange] = [one for one in await client.exchanges.list() if one.name == "labelled"]
-    assert ([exchange.label, *(binding.label for binding in exchange.bindings)]) == (
-        ["of the exchange", "of the binding"]
-    )
+    assert [exchange.label, *(binding.label for binding in exchange.bindings)] == ["of the exchange", "of the binding"]
     admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": KAFKA})
     [told] = admin.describe_configs([confluent_kafka.admin.ConfigResource("topic", "__of_kafka")]).values()
-    assert (told.result(60)["segment.ms"].value) == ("600000")
+    assert told.result(60)["segment.ms"].value == "600000"
 
 
 async def access(client: raftmq.Client, notes: dict) -> None:
-    assert ([(key.user, key.key_id) for key in await client.users.list_keys()]) == (
-        [("billing", notes["keys"]["valid"][0])]
-    )
+    assert [(key.user, key.key_id) for key in await client.users.list_keys()] == [
+        ("billing", notes["keys"]["valid"][0])
+    ]
 
 
 def amqp() -> None:
@@ -204,11 +198,13 @@ def amqp() -> None:
         return found
 
     letters = take("letters", 3)
-    assert ({body: got[0].redelivered for body, got in letters.items()}) == (
-        {b"held": True, b"with all properties": False, b"": False}
-    )
+    assert {body: got[0].redelivered for body, got in letters.items()} == {
+        b"held": True,
+        b"with all properties": False,
+        b"": False,
+    }
     method, properties = letters[b"with all properties"]
-    assert ((method.exchange, method.routing_key)) == (("post", "letter.eu.big"))
+    assert (method.exchange, method.routing_key) == ("post", "letter.eu.big")
     headers = {
         "text": "ä",
         "number": -7,
@@ -218,31 +214,29 @@ def amqp() -> None:
         "list": [1, "two"],
         "table": {"a": None},
     }
-    assert (vars(properties)) == (
-        vars(
-            pika.BasicProperties(
-                "text/plain",
-                "utf-8",
-                headers,
-                2,
-                3,
-                "question-1",
-                "answers",
-                str(YEARS_MS),
-                "letter-1",
-                1_700_000_000,
-                "letter",
-                "guest",
-                "shop",
-            )
+    assert vars(properties) == vars(
+        pika.BasicProperties(
+            "text/plain",
+            "utf-8",
+            headers,
+            2,
+            3,
+            "question-1",
+            "answers",
+            str(YEARS_MS),
+            "letter-1",
+            1_700_000_000,
+            "letter",
+            "guest",
+            "shop",
         )
     )
-    assert (list(take("urgent"))) == ([b"9", b"5", b"1"])
+    assert list(take("urgent")) == [b"9", b"5", b"1"]
     [death] = take("returned")[b"rejected"][1].headers["x-death"]
-    assert ((death["queue"], death["reason"], death["count"])) == (("strict", "rejected", 1))
+    assert (death["queue"], death["reason"], death["count"]) == ("strict", "rejected", 1)
     with pytest.raises(pika.exceptions.NackError):
         channel.basic_publish("", "strict", b"third")
-    assert (list(take("strict"))) == ([b"first", b"second"])
+    assert list(take("strict")) == [b"first", b"second"]
 
     channel.basic_publish("post", "letter.new", b"by pattern")
     channel.basic_publish("post", "other", b"by the alternate")
@@ -253,20 +247,18 @@ def amqp() -> None:
         queue: [body for body in take(queue) if body != b"in 30 days"]
         for queue in ("letters", "returned", "w1@host", "urgent")
     }
-    assert (routed) == (
-        {
-            "letters": [b"by pattern"],
-            "returned": [b"by the alternate"],
-            "w1@host": [b"by headers"],
-            "urgent": [b"by key"],
-        }
-    )
+    assert routed == {
+        "letters": [b"by pattern"],
+        "returned": [b"by the alternate"],
+        "w1@host": [b"by headers"],
+        "urgent": [b"by key"],
+    }
     connection.close()
 
 
 async def delayed(client: raftmq.Client) -> None:
     _, [counts] = await client.queues.describe_group("w1_x40_host", "amqp")
-    assert (counts.backlog) == (1)
+    assert counts.backlog == 1
 
 
 def amazon(notes: dict) -> None:
@@ -306,51 +298,49 @@ def amazon(notes: dict) -> None:
         )
 
     queues = sorted(one.rpartition("/")[2] for one in sqs.list_queues()["QueueUrls"])
-    assert (queues) == (["dear", "idle", "news-all.fifo", "parcels", "parcels-dead", "socks", "steps.fifo"])
+    assert queues == ["dear", "idle", "news-all.fifo", "parcels", "parcels-dead", "socks", "steps.fifo"]
     names = "MessageRetentionPeriod", "DelaySeconds", "MaximumMessageSize", "ReceiveMessageWaitTimeSeconds"
-    assert (attributes("idle", *names)) == (["600", "7", "2048", "3"])
-    assert (sqs.list_queue_tags(QueueUrl=url("idle"))["Tags"]) == ({"team": "post", "empty": ""})
+    assert attributes("idle", *names) == ["600", "7", "2048", "3"]
+    assert sqs.list_queue_tags(QueueUrl=url("idle"))["Tags"] == {"team": "post", "empty": ""}
     seconds, policy = attributes("parcels", "VisibilityTimeout", "RedrivePolicy")
-    assert ((seconds, json.loads(policy))) == (
-        ("300", {"deadLetterTargetArn": ARN + "parcels-dead", "maxReceiveCount": 2})
-    )
-    assert (json.loads(*attributes("parcels-dead", "RedriveAllowPolicy"))) == ({"redrivePermission": "allowAll"})
+    assert (seconds, json.loads(policy)) == ("300", {"deadLetterTargetArn": ARN + "parcels-dead", "maxReceiveCount": 2})
+    assert json.loads(*attributes("parcels-dead", "RedriveAllowPolicy")) == {"redrivePermission": "allowAll"}
     [task] = sqs.list_message_move_tasks(SourceArn=ARN + "parcels-dead")["Results"]
-    assert ((task["Status"], task["ApproximateNumberOfMessagesMoved"])) == (("COMPLETED", 1))
-    assert ([one["Body"] for one in take("parcels-dead")]) == (["dead"])
-    assert (depth("parcels")) == (4)
+    assert (task["Status"], task["ApproximateNumberOfMessagesMoved"]) == ("COMPLETED", 1)
+    assert [one["Body"] for one in take("parcels-dead")] == ["dead"]
+    assert depth("parcels") == 4
     for body in ("in flight", "prolonged"):
         sqs.delete_message(QueueUrl=url("parcels"), ReceiptHandle=notes[body])
-    assert (depth("parcels")) == (2)
+    assert depth("parcels") == 2
     [parcel] = [one for one in take("parcels") if one["Body"] != "delayed"]
-    assert ([parcel[name] for name in ("Body", "MessageId", "MD5OfMessageAttributes")]) == (
-        ["with attributes: ä", notes["sent"]["MessageId"], notes["sent"]["MD5OfMessageAttributes"]]
-    )
-    assert (parcel["MessageAttributes"]) == (
-        {
-            "text": {"DataType": "String", "StringValue": "socks"},
-            "price": {"DataType": "Number.euro", "StringValue": "4.99"},
-            "bytes": {"DataType": "Binary", "BinaryValue": b"\x00\xff"},
-        }
-    )
+    assert [parcel[name] for name in ("Body", "MessageId", "MD5OfMessageAttributes")] == [
+        "with attributes: ä",
+        notes["sent"]["MessageId"],
+        notes["sent"]["MD5OfMessageAttributes"],
+    ]
+    assert parcel["MessageAttributes"] == {
+        "text": {"DataType": "String", "StringValue": "socks"},
+        "price": {"DataType": "Number.euro", "StringValue": "4.99"},
+        "bytes": {"DataType": "Binary", "BinaryValue": b"\x00\xff"},
+    }
 
-    assert (attributes("steps.fifo", "FifoQueue", "ContentBasedDeduplication", "DeduplicationScope")) == (
-        ["true", "true", "messageGroup"]
-    )
+    assert attributes("steps.fifo", "FifoQueue", "ContentBasedDeduplication", "DeduplicationScope") == [
+        "true",
+        "true",
+        "messageGroup",
+    ]
     sqs.send_message(QueueUrl=url("steps.fifo"), MessageBody="b2", MessageGroupId="b")  # a duplicate
     sqs.delete_message(QueueUrl=url("steps.fifo"), ReceiptHandle=notes["head"])
     steps = sorted(take("steps.fifo"), key=lambda one: one["Attributes"]["MessageGroupId"])
-    assert ([(one["Body"], one["Attributes"]["SequenceNumber"]) for one in steps]) == (
-        [(body, notes[body]) for body in ("a2", "b1", "b2")]
-    )
+    assert [(one["Body"], one["Attributes"]["SequenceNumber"]) for one in steps] == [
+        (body, notes[body]) for body in ("a2", "b1", "b2")
+    ]
 
     topics = {one["TopicArn"].rpartition(":")[2]: one["TopicArn"] for one in sns.list_topics()["Topics"]}
-    assert (sns.get_topic_attributes(TopicArn=topics["news"])["Attributes"]["DisplayName"]) == ("News")
-    assert (sns.list_tags_for_resource(ResourceArn=topics["news"])["Tags"]) == ([{"Key": "team", "Value": "post"}])
+    assert sns.get_topic_attributes(TopicArn=topics["news"])["Attributes"]["DisplayName"] == "News"
+    assert sns.list_tags_for_resource(ResourceArn=topics["news"])["Tags"] == [{"Key": "team", "Value": "post"}]
     told = sns.get_subscription_attributes(SubscriptionArn=notes["socks"])["Attributes"]
-    assert ((told["RawMessageDelivery"], json.loads(told["FilterPolicy"]))) == (
-        ("true", {"kind": [{"prefix": "sock"}]})
-    )
+    assert (told["RawMessageDelivery"], json.loads(told["FilterPolicy"])) == ("true", {"kind": [{"prefix": "sock"}]})
     for price, kind in ((1, "socks"), (300, "hats")):
         sns.publish(
             TopicArn=topics["news"],
@@ -359,12 +349,13 @@ def amazon(notes: dict) -> None:
         )
     for message in ("before", "after"):  # the first is a duplicate
         sns.publish(TopicArn=topics["news.fifo"], Message=message, MessageGroupId="all")
-    assert ([json.loads(one["Body"])["item"]["price"] for one in take("socks")]) == ([200, 1])
+    assert [json.loads(one["Body"])["item"]["price"] for one in take("socks")] == [200, 1]
     envelopes = [json.loads(one["Body"]) for one in take("dear")]
-    assert ([(one.get("Subject"), json.loads(one["Message"])["item"]["price"]) for one in envelopes]) == (
-        [("before", 200), (None, 300)]
-    )
-    assert ([one["Body"] for one in take("news-all.fifo")]) == (["before", "after"])
+    assert [(one.get("Subject"), json.loads(one["Message"])["item"]["price"]) for one in envelopes] == [
+        ("before", 200),
+        (None, 300),
+    ]
+    assert [one["Body"] for one in take("news-all.fifo")] == ["before", "after"]
 
 
 async def clear(client: raftmq.Client) -> None:
@@ -381,7 +372,7 @@ def check_access_keys(keys: dict, ca: Path) -> None:
             answer = sqs.list_queues()
         except botocore.exceptions.ClientError as refusal:
             answer = refusal.response
-        assert (answer["ResponseMetadata"]["HTTPStatusCode"]) == (wanted)
+        assert answer["ResponseMetadata"]["HTTPStatusCode"] == wanted
 
 
 async def check(client: raftmq.Client, *, has_holding_queue: bool) -> dict:

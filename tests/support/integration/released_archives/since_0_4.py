@@ -23,35 +23,38 @@ def take(channel: pika.adapters.blocking_connection.BlockingChannel, queue: str)
 
 def virtual_hosts() -> None:
     with connect("test ü") as connection:
-        assert (take(connection.channel(), "tasks")) == ([f"test ü {n}" for n in range(3)])
+        assert take(connection.channel(), "tasks") == [f"test ü {n}" for n in range(3)]
     with connect("live") as connection:
         channel = connection.channel()
         channel.confirm_delivery()
-        assert (take(channel, "ranked")) == (["200", "50", "1"])
+        assert take(channel, "ranked") == ["200", "50", "1"]
         for n in (0, 1_499):
             channel.basic_publish("events", f"{n}.{'k' * 200}.x", b"routed %d" % n)
-        assert (take(channel, "tasks")) == (["live 1", "live 2", "routed 0", "routed 1499"])
+        assert take(channel, "tasks") == ["live 1", "live 2", "routed 0", "routed 1499"]
 
 
 async def settings(client: raftmq.Client) -> None:
     policies = {(one.vhost, one.name, one.priority, one.operator) for one in await client.policies.list()}
-    assert (policies) == ({("live", "short", 3, False), ("/", "ceiling", 0, True)})
+    assert policies == {("live", "short", 3, False), ("/", "ceiling", 0, True)}
     group = (await client.queues.describe_group("newer", "workers"))[0].settings
-    assert ((group.delay_ms, group.depth_values_only, group.early_key_retries, group.dead_letter_on_receive)) == (
-        (900_000, True, True, True)
+    assert (group.delay_ms, group.depth_values_only, group.early_key_retries, group.dead_letter_on_receive) == (
+        900_000,
+        True,
+        True,
+        True,
     )
 
 
 async def mirrors(client: raftmq.Client) -> None:
     for topic in ("copy-standby", "copy-promoted"):
         async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
-            assert ([(record.offset, record.value) async for record in consumer]) == (
-                [(n, b"%d" % n) for n in range(4, 10)]
-            )
+            assert [(record.offset, record.value) async for record in consumer] == [
+                (n, b"%d" % n) for n in range(4, 10)
+            ]
     offsets = {place: one.offset for place, one in (await client.groups.committed("copy-readers")).items()}
-    assert (offsets) == ({("copy-standby", 0): 7, ("copy-promoted", 0): 7})
+    assert offsets == {("copy-standby", 0): 7, ("copy-promoted", 0): 7}
     async with client.producer("copy-promoted") as producer:
-        assert ((await producer.send(b"new")).offset) == (10)
+        assert (await producer.send(b"new")).offset == 10
     with pytest.raises(raftmq.RaftmqError):
         async with client.producer("copy-standby") as producer:
             await producer.send(b"new")

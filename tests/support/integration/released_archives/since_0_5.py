@@ -14,9 +14,9 @@ async def records(client: raftmq.Client) -> None:
     await until(is_mostly_in_the_bucket)
     for topic in ("cold", "segments"):
         async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
-            assert ([record.value async for record in consumer]) == ([b"%06d " % n * 100 for n in range(2_000)])
+            assert [record.value async for record in consumer] == [b"%06d " % n * 100 for n in range(2_000)]
     first = await client.queues.receive("cold", "late", 1, wait_ms=20_000)
-    assert (len(first)) == (1)
+    assert len(first) == 1
 
 
 async def paged(client: raftmq.Client) -> None:
@@ -27,13 +27,13 @@ async def paged(client: raftmq.Client) -> None:
     while offset is not None:
         letters, offset = await client.queues.peek("paged", "workers", 0, "parked", offset=offset)
         reasons += [letter.reason for letter in letters]
-    assert (reasons) == (["broken"] * 3_000)
+    assert reasons == ["broken"] * 3_000
 
 
 async def delayed(client: raftmq.Client) -> None:
     """Since cluster version 14, a delayed AMQP message waits here, and not in its destination."""
     _, counts = await client.queues.describe_group("raftmq.delayed", "amqp")
-    assert (sum(one.backlog for one in counts)) == (1)
+    assert sum(one.backlog for one in counts) == 1
 
 
 async def clear(client: raftmq.Client) -> None:

@@ -22,16 +22,17 @@ def share_group() -> None:
     group = confluent_kafka.admin.ConfigResource(confluent_kafka.admin.ResourceType.GROUP, "sharers")
     client = confluent_kafka.admin.AdminClient({"bootstrap.servers": KAFKA})
     configs = client.describe_configs([group])[group].result(60)
-    assert ([configs[name].value for name in ("share.record.lock.duration.ms", "share.delivery.count.limit")]) == (
-        ["45000", "7"]
-    )
+    assert [configs[name].value for name in ("share.record.lock.duration.ms", "share.delivery.count.limit")] == [
+        "45000",
+        "7",
+    ]
     consumer = confluent_kafka.ShareConsumer({"bootstrap.servers": KAFKA, "group.id": "sharers"})
     consumer.subscribe(["shares"])
     found, deadline = [], time.monotonic() + 90
     while len(found) < 5 and time.monotonic() < deadline:
         found += [message.value() for message in consumer.poll(1)]
     consumer.close()
-    assert (sorted(found)) == ([b"1", b"3", b"5", b"7", b"9"])
+    assert sorted(found) == [b"1", b"3", b"5", b"7", b"9"]
 
 
 def stream() -> None:
@@ -44,7 +45,7 @@ def stream() -> None:
         ):
             if method is None or len(found := [*found, body]) == 5:
                 break
-        assert (found) == ([b"11", b"13", b"15", b"17", b"19"])
+        assert found == [b"11", b"13", b"15", b"17", b"19"]
 
 
 def hash_exchange() -> None:
@@ -57,7 +58,7 @@ def hash_exchange() -> None:
         for queue in ("spread-a", "spread-b"):
             while (body := channel.basic_get(queue, auto_ack=True)[2]) is not None:
                 counts[queue, body] += 1
-        assert (list(counts.values())) == ([2] * 30)
+        assert list(counts.values()) == [2] * 30
         channel.exchange_delete("spread")
 
 
