@@ -240,9 +240,16 @@ def test_cluster_config_hash_ignores_nodes_beyond_the_five_initial_voters() -> N
             id="unknown-key-of-tls",
         ),
         pytest.param(
-            NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c, clam: d}]}",
+            NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c, prefix: e, clam: d}]}",
             "permissions.tokens[0].clam: unknown key; did you mean 'claim'?",
             id="unknown-key-of-issuer",
+        ),
+        pytest.param(
+            NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c}]}",
+            "permissions.tokens[0]: 'prefix' is required, so that a token cannot name a local user such as an "
+            "administrator. Use one like 'corp:', or '' to let the issuer's users share the names and ACLs of local "
+            "users",
+            id="issuer-without-prefix",
         ),
         pytest.param(NODES + "node: []", "node: unknown key; did you mean 'nodes'?", id="unknown-key"),
         pytest.param(changed("data: n1, ", ""), "nodes[0].data: this key is required", id="missing"),
@@ -297,6 +304,7 @@ def test_config_error_names_the_path_of_the_key(text: str, problem: str) -> None
     ],
 )
 def test_invalid_token_roles_and_console_logins_are_rejected(keys: str, path: str) -> None:
+    keys += "" if keys.startswith("prefix") else ", prefix: 'a:'"
     found = problems(NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c, " + keys + "}]}")
     assert [problem.partition(": ")[0] for problem in found] == [f"permissions.tokens[0]{path}"]
 
@@ -316,7 +324,7 @@ OPERATORS = "roles: {grants: [{members_of: a, role: operator}]}"
 def test_config_rejects_a_repeated_token_issuer_with_conflicting_audience_login_or_roles(
     first: str, second: str, key: str
 ) -> None:
-    entry = "issuer: 'https://a/', keys: c, "
+    entry = "issuer: 'https://a/', keys: c, prefix: 'a:', "
     text = NODES + "tls:\npermissions: {tokens: [{" + entry + first + "}, {" + entry + second + "}]}"
     assert [problem.partition(": ")[0] for problem in problems(text)] == [f"permissions.tokens[1].{key}"]
 
@@ -324,12 +332,12 @@ def test_config_rejects_a_repeated_token_issuer_with_conflicting_audience_login_
 @pytest.mark.parametrize(
     ("entries", "positions"),
     [
-        (["issuer: a"], [0]),
+        (["issuer: a, prefix: ''"], [0]),
         (["issuer: a, prefix: corp-"], [0]),
         (["issuer: a, prefix: 'email:'"], [0]),
         (["issuer: a, prefix: 'a:'", "issuer: b, prefix: 'b:'"], []),
         (["issuer: a, prefix: 'a:'", "issuer: b, prefix: 'a:b:'"], [1]),
-        (["issuer: a, prefix: 'a:'", "issuer: b"], [1, 1]),
+        (["issuer: a, prefix: 'a:'", "issuer: b, prefix: ''"], [1, 1]),
         (["issuer: a, prefix: 'a:'", "issuer: a, prefix: 'a:'"], []),
         (["issuer: a, prefix: 'a:'", "issuer: a, prefix: 'a:', claim: email"], [1]),
     ],

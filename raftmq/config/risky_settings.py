@@ -207,7 +207,7 @@ def _shared_user_names(config: ClusterConfig) -> Iterator[str]:
     """Warn where an issuer's tokens can name a local user, or a user of another issuer."""
     if config.permissions is None or config.tls is None:
         return
-    entries = [(position, entry, entry.prefix or "") for position, entry in enumerate(config.permissions.tokens)]
+    entries = [(position, entry, entry.prefix) for position, entry in enumerate(config.permissions.tokens)]
     for position, _, prefix in entries:
         is_certified = config.tls.user_name_from is not None and _overlap(prefix, f"{config.tls.user_name_from}:")
         if not prefix or is_local_name(prefix) or is_certified:

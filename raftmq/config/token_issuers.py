@@ -114,12 +114,15 @@ class TokenIssuer(Model):
     keys: Text
     """An https address, or a file with public keys (PEM or a JSON Web Key Set) relative to the configuration."""
     claim: Text = "sub"
-    """The claim that holds the user name. With `email`, an address that is reported as unverified is rejected."""
+    """The claim that holds the user name. With `email`, a token must also have `email_verified: true`."""
+    assume_email_verified: bool = False
+    """Accepts an `email` without `email_verified`. Set it only if the provider verifies every address."""
     fallback_claim: Text | None = None
     """The claim that names a service, whose token lacks `claim`. Its user name is `service:` and the claim's value.
     `sub` applies only to tokens whose subject is their client."""
-    prefix: Annotated[str, Field(max_length=64), AfterValidator(_check_prefix)] | None = None
-    """The start of all user names from this issuer, such as `corp:`, which keeps them apart from other users."""
+    prefix: Annotated[str, Field(max_length=64), AfterValidator(_check_prefix)]
+    """The start of all user names from this issuer, such as `corp:`, which keeps them apart from other users. With
+    `""`, a token can name any local user, including an administrator."""
     roles: TokenRoles | None = None
     """Grants roles to the members of the issuer's groups."""
     console: ConsoleLogin | None = None
@@ -130,8 +133,26 @@ class TokenIssuer(Model):
         roles = self.roles or TokenRoles(grants=())
         groups = token_groups(self.issuer, ((grant.members_of, grant.rules()) for grant in roles.grants))
         return Issuer(
-            self.issuer, self.audience, keys, self.claim, roles.claim, groups, self.fallback_claim, self.prefix or ""
+            self.issuer,
+            self.audience,
+            keys,
+            self.claim,
+            roles.claim,
+            groups,
+            self.fallback_claim,
+            self.prefix,
+            self.assume_email_verified,
         )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _require_prefix(cls, entry: object) -> object:
+        if isinstance(entry, dict) and entry.get("prefix") is None:
+            raise ValueError(
+                "'prefix' is required, so that a token cannot name a local user such as an administrator. Use one like "
+                "'corp:', or '' to let the issuer's users share the names and ACLs of local users"
+            )
+        return entry
 
     @field_validator("keys")
     @classmethod

@@ -27,18 +27,18 @@ from tests.support.openid import serving, trusted_certificate
 
 pytestmark = pytest.mark.integration
 
-ADA = {"email": "ada@example.com"}
+ADA = {"email": "ada@example.com", "email_verified": True}
 USERS = [
     (ADA, "corp:ada@example.com"),
-    (ADA | {"email_verified": True}, "corp:ada@example.com"),
     (ADA | {"email_verified": "true", "client_id": "shop"}, "corp:ada@example.com"),
     (ADA | {"groups": [f"{number:036}" for number in range(600)]}, "corp:ada@example.com"),
-    ({"email": "admin"}, "corp:admin"),
+    (ADA | {"email": "admin"}, "corp:admin"),
 ]
 REJECTED = [
     (ADA | {"email_verified": False}, "has not verified the user's email address"),
     (ADA | {"email_verified": "false"}, "has not verified the user's email address"),
     (ADA | {"email_verified": False, "client_id": "shop"}, "has not verified the user's email address"),
+    ({"email": "ada@example.com"}, "the token has no claim 'email_verified'"),
     ({}, "the token has no claim"),
     ({"email": "", "client_id": "shop"}, "is not a valid user name"),
     ({"email": ["admin"]}, "is not a valid user name"),
@@ -202,7 +202,7 @@ async def test_a_token_file_may_begin_with_a_byte_order_mark(home: Home, listene
 async def test_console_login_warns_if_the_jwt_has_an_overage_claim_instead_of_the_users_groups(
     home: Home, listeners: Listeners
 ) -> None:
-    answer = await listeners.log_in({"email": "many@example.com", "_claim_names": {"groups": "src1"}})
+    answer = await listeners.log_in(ADA | {"email": "many@example.com", "_claim_names": {"groups": "src1"}})
     assert "the group overage marker '_claim_names'" in answer["warning"]
     assert (answer["account"]["startPage"], answer["account"]["contact"]) == ("/account", "admin")
     assert (await home.audited(caller="corp:many@example.com", outcome="OK"))["reason"] == answer["warning"]

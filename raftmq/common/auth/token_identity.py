@@ -31,6 +31,7 @@ class Issuer:
     """The issuer's groups that have roles, by name."""
     fallback_claim: str | None = None
     prefix: str = ""
+    assume_email_verified: bool = False
 
 
 @frozen
@@ -95,11 +96,17 @@ def _user_name(claims: Claims, issuer: Issuer, fallback_claim: str | None) -> st
         raise Unauthenticated(f"the token's claim '{claim}' begins with '{SERVICE}', which is reserved for services")
     if claim == "email" and _is_email_unverified(claims):
         raise Unauthenticated("the provider has not verified the user's email address", metadata={"user": name})
+    if claim == "email" and "email_verified" not in claims and not issuer.assume_email_verified:
+        raise Unauthenticated(
+            "the token has no claim 'email_verified': have the provider send it, or set 'assume_email_verified' for "
+            "this issuer if the provider verifies every address",
+            metadata={"user": name},
+        )
     return name
 
 
 def _is_email_unverified(claims: Claims) -> bool:
-    """Some providers never send the claim, and others send it as a string."""
+    """Return whether the claims say so. Some providers send the claim as a string."""
     return claims.get("email_verified", True) not in (True, "true")
 
 
@@ -136,6 +143,8 @@ def with_user_info(claims: Claims, user_info: Claims) -> Claims:
     """
     if "sub" not in claims or user_info.get("sub") != claims["sub"]:
         raise Unauthenticated("the provider's UserInfo response is about another user than the ID token")
+    if claims.get("email") not in (None, user_info.get("email")) and not _is_email_unverified(user_info):
+        user_info = {name: value for name, value in user_info.items() if name != "email_verified"}  # another address
     merged = {**user_info, **{name: value for name, value in claims.items() if value not in (None, [])}}
     if _is_email_unverified(claims) or _is_email_unverified(user_info):
         merged["email_verified"] = False

@@ -153,7 +153,7 @@ class Nodes:
         self.now = time.time()
 
     def entry(self, issuer: str, groups: Any) -> Issuer:
-        return Issuer(issuer, "raftmq", self.keys, "email", groups=groups)
+        return Issuer(issuer, "raftmq", self.keys, "email", groups=groups, assume_email_verified=True)
 
     def accepting(self, **groups: Any) -> Authenticator:
         """Return a node that accepts the issuers named by the keywords."""

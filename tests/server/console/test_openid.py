@@ -80,6 +80,8 @@ async def test_user_info_is_not_needed_for_a_complete_id_token_and_never_overrid
         ({"email": "ada@example.com"}, {"email_verified": False}, "has not verified the user's email address"),
         ({"email_verified": True}, EMAIL | {"email_verified": False}, "has not verified the user's email address"),
         (EMAIL | {"email_verified": False}, EMAIL, "has not verified the user's email address"),
+        ({}, {"email": "ada@example.com"}, "has no claim 'email_verified'"),
+        ({"email": "boss@example.com"}, EMAIL, "has no claim 'email_verified'"),
         (EMAIL | {"email_verified": None}, EMAIL, "has not verified the user's email address"),
     ],
 )
@@ -104,7 +106,7 @@ async def test_openid_user_info_outage_fails_a_login_only_if_the_id_token_lacks_
 
 async def test_login_works_without_a_user_info_endpoint(scripted: Scripted) -> None:
     scripted.metadata["userinfo_endpoint"] = None
-    identity = await finish(scripted, claims={"email": "ada@example.com"})
+    identity = await finish(scripted, claims=EMAIL)
     assert (identity.name, identity.warning) == ("ada@example.com", "")
 
 

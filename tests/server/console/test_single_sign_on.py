@@ -65,7 +65,10 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
                     "prefix": "corp:", "roles": {"grants": GRANTS},
                     "console": client | {"name": "Example", "client_secret_file": "secret", "scopes": SCOPES},
                 },
-                {"issuer": down, "audience": "raftmq", "keys": f"{down}/jwks", "console": client | {"name": "Down"}},
+                {
+                    "issuer": down, "audience": "raftmq", "keys": f"{down}/jwks", "prefix": "down:",
+                    "console": client | {"name": "Down"},
+                },
             ]  # fmt: skip
             permissions = {"administrators": ["admin"], "contact": "#help-mq", "tokens": tokens}
             sections = {"tls": {"client_certificates": False}, "permissions": permissions}

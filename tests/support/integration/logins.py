@@ -34,6 +34,7 @@ permissions:
     - issuer: test
       audience: raftmq
       keys: issuer.pem
+      prefix: ""
       roles:
         grants:
           - {members_of: tills, role: producer, topics: [receipts]}

@@ -65,7 +65,7 @@ def secure_topology(topology: Topology, method: LoginMethod) -> SecuredTopology:
     key = ec.generate_private_key(ec.SECP256R1())
     public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     write(directory / "issuer.pub", public)
-    issuer = TokenIssuer(issuer=ISSUER, audience=AUDIENCE, keys=str(directory / "issuer.pub"))
+    issuer = TokenIssuer(issuer=ISSUER, audience=AUDIENCE, keys=str(directory / "issuer.pub"), prefix="")
     parts = {field.name: getattr(topology, field.name) for field in fields(topology)}
     permissions = config.permissions.model_copy(update={"tokens": (issuer,)})
     parts["config"] = config.model_copy(update={"permissions": permissions})
