@@ -16,8 +16,8 @@ PACKAGE = Path(__file__).parent.parent / "raftmq"
 PEER_METHODS = {
     "amqp": "Call Put Tell",
     "controller": "AllocateProducerIds ChangeGroup CreateGroupsTopic CreateTransactionsTopic EnsureQueueGroup "
-    "EnsureSecret ImageVersion InspectGroup MeasureNode RegisterNode RegisterProcess SetShareGroup UnusedFor "
-    "WitnessEpoch",
+    "EnsureSecret EnsureSessionKey ImageVersion InspectGroup MeasureNode ReadSessionKey RecordDefinitions "
+    "RegisterNode RegisterProcess ReportAclEnforcement SetShareGroup UnusedFor WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
     "queues": "Watch",
     "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies VerifyReplica",

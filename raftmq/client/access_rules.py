@@ -108,6 +108,13 @@ class RuleAdmin(AdminApiBase):
         """
         return await self._change_rules(rpc_methods.REMOVE_RULES, rules, timeout_ms)
 
+    async def disable_acls(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
+        """Let nodes start without a ``permissions`` section, which a cluster refuses once all its nodes have had one.
+
+        Each node enforces ACLs until it restarts without the section.
+        """
+        await self._write(rpc_methods.DISABLE_ACLS, rules_pb2.DisableAclsRequest(), timeout_ms)
+
     async def _change_rules(
         self, method: AnyMethod, rules: Iterable[AccessRule], timeout_ms: int
     ) -> tuple[AccessRule, ...]:
@@ -220,7 +227,7 @@ class Users(AdminApiBase):
         await self._write(rpc_methods.SET_USER, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete a user, and invalidate the user's sessions and access keys. Raises NotFound."""
+        """Delete a user with their sessions, access keys and allow rules. Deny rules stay. Raises NotFound."""
         request = validating_constructor(access_pb2.DeleteUserRequest)(name=name)
         await self._write(rpc_methods.DELETE_USER, request, timeout_ms)
 

@@ -271,6 +271,7 @@ LIST_ACCESS_KEYS = Method(access_pb2.ListAccessKeysRequest, access_pb2.ListAcces
     [Need(DESCRIBE, CLUSTER, unless=Exemption.IS_ABOUT_CALLER)], reads=True, free=True)
 ADD_RULES = Method(rules_pb2.AddRulesRequest, rules_pb2.AddRulesResponse, _ADMINISTER, free=True)
 REMOVE_RULES = Method(rules_pb2.RemoveRulesRequest, rules_pb2.RemoveRulesResponse, _ADMINISTER, free=True)
+DISABLE_ACLS = Method(rules_pb2.DisableAclsRequest, rules_pb2.DisableAclsResponse, _ADMINISTER, free=True)
 LIST_RULES = Method(rules_pb2.ListRulesRequest, rules_pb2.ListRulesResponse,
     [Need(DESCRIBE, CLUSTER, unless=Exemption.IS_ABOUT_CALLER)], reads=True, free=True)
 

@@ -354,8 +354,8 @@ class ClusterConfig(Model):
     defaults: Defaults = Defaults()
     """The defaults for new topics."""
     definitions: OptionalPath = None
-    """A file of topics, queues, exchanges, users and ACLs, or a RabbitMQ export. Each node creates the missing ones
-    when it starts."""
+    """A file of topics, queues, exchanges, users and ACLs, or a RabbitMQ export. When a node starts, it creates
+    those that the cluster has never had."""
     timeouts: Timeouts = Timeouts()
     """The timeouts of nodes and requests."""
     limits: Limits = Limits()

@@ -151,7 +151,7 @@ STATES = (
     ),
     StateCategory(
         Kind.SECRETS,
-        "Users.secret Users.ended Users.seals_since_ms",
+        "Users.secret Users.session_key_fingerprint Users.ended Users.seals_since_ms",
         limit="Sessions are not copied, because each cluster signs with its own secret. A secured cluster trusts the "
         "senders, SQS ids and dead-letter origins of copied messages only if the source had signed them, and an "
         "administrator ran the mirror.",
@@ -196,6 +196,9 @@ LOCAL: Mapping[str, str] = {
     ),
     "It describes the cluster's own object store. A mirror reads offloaded records like any others.": (
         "TopicRecord.was_tiered TopicRecord.was_compacted StateKind.REMOTE_SEGMENT"
+    ),
+    "It records what the configuration files of the cluster's own nodes have contained.": (
+        "MetadataImage.acl_enforcement MetadataImage.applied_definitions"
     ),
     "It is the history of a copy.": (
         "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at StateKind.MIRROR_COMPARISON"

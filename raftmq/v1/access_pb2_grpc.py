@@ -107,6 +107,11 @@ class AccessStub:
                 request_serializer=raftmq_dot_v1_dot_rules__pb2.ListRulesRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_rules__pb2.ListRulesResponse.FromString,
                 _registered_method=True)
+        self.DisableAcls = channel.unary_unary(
+                '/raftmq.v1.Access/DisableAcls',
+                request_serializer=raftmq_dot_v1_dot_rules__pb2.DisableAclsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_rules__pb2.DisableAclsResponse.FromString,
+                _registered_method=True)
 
 
 class AccessServicer:
@@ -162,7 +167,8 @@ class AccessServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteUser(self, request, context):
-        """Deletes a user, with their sessions and access keys.
+        """Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+        name. Deny rules stay.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -214,6 +220,14 @@ class AccessServicer:
 
     def ListRules(self, request, context):
         """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DisableAcls(self, request, context):
+        """Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+        have had one. Each node enforces ACLs until it restarts without the section.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -286,6 +300,11 @@ def add_AccessServicer_to_server(servicer, server):
                     servicer.ListRules,
                     request_deserializer=raftmq_dot_v1_dot_rules__pb2.ListRulesRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_rules__pb2.ListRulesResponse.SerializeToString,
+            ),
+            'DisableAcls': grpc.unary_unary_rpc_method_handler(
+                    servicer.DisableAcls,
+                    request_deserializer=raftmq_dot_v1_dot_rules__pb2.DisableAclsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_rules__pb2.DisableAclsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -646,6 +665,33 @@ class Access:
             '/raftmq.v1.Access/ListRules',
             raftmq_dot_v1_dot_rules__pb2.ListRulesRequest.SerializeToString,
             raftmq_dot_v1_dot_rules__pb2.ListRulesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DisableAcls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Access/DisableAcls',
+            raftmq_dot_v1_dot_rules__pb2.DisableAclsRequest.SerializeToString,
+            raftmq_dot_v1_dot_rules__pb2.DisableAclsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -62,7 +62,9 @@ class AccessStub:
     password. The user is created with the first credential, and deleted with the last.
     """
     DeleteUser: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]
-    """Deletes a user, with their sessions and access keys."""
+    """Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+    name. Deny rules stay.
+    """
     ListUsers: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]
     """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]
@@ -81,6 +83,10 @@ class AccessStub:
     """Removes ACL rules. Long polls and streams that are no longer allowed are ended."""
     ListRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.ListRulesRequest, _rules_pb2.ListRulesResponse]
     """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
+    DisableAcls: _grpc.UnaryUnaryMultiCallable[_rules_pb2.DisableAclsRequest, _rules_pb2.DisableAclsResponse]
+    """Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+    have had one. Each node enforces ACLs until it restarts without the section.
+    """
 
 @_typing.type_check_only
 class AccessAsyncStub(AccessStub):
@@ -115,7 +121,9 @@ class AccessAsyncStub(AccessStub):
     password. The user is created with the first credential, and deleted with the last.
     """
     DeleteUser: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]  # type: ignore[assignment]
-    """Deletes a user, with their sessions and access keys."""
+    """Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+    name. Deny rules stay.
+    """
     ListUsers: _aio.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]  # type: ignore[assignment]
     """Lists the users that have a password or an access key, from this node's metadata."""
     CreateAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]  # type: ignore[assignment]
@@ -134,6 +142,10 @@ class AccessAsyncStub(AccessStub):
     """Removes ACL rules. Long polls and streams that are no longer allowed are ended."""
     ListRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.ListRulesRequest, _rules_pb2.ListRulesResponse]  # type: ignore[assignment]
     """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
+    DisableAcls: _aio.UnaryUnaryMultiCallable[_rules_pb2.DisableAclsRequest, _rules_pb2.DisableAclsResponse]  # type: ignore[assignment]
+    """Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+    have had one. Each node enforces ACLs until it restarts without the section.
+    """
 
 class AccessServicer(metaclass=_abc_1.ABCMeta):
     """Authentication, users and ACL rules. A caller is identified by the `authorization` metadata:
@@ -201,7 +213,9 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.DeleteUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.DeleteUserResponse, _abc.Awaitable[_access_pb2.DeleteUserResponse]]:
-        """Deletes a user, with their sessions and access keys."""
+        """Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+        name. Deny rules stay.
+        """
 
     @_abc_1.abstractmethod
     def ListUsers(
@@ -262,5 +276,15 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_rules_pb2.ListRulesResponse, _abc.Awaitable[_rules_pb2.ListRulesResponse]]:
         """Lists ACL rules from this node's metadata. Any user may list the rules that apply to them."""
+
+    @_abc_1.abstractmethod
+    def DisableAcls(
+        self,
+        request: _rules_pb2.DisableAclsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rules_pb2.DisableAclsResponse, _abc.Awaitable[_rules_pb2.DisableAclsResponse]]:
+        """Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+        have had one. Each node enforces ACLs until it restarts without the section.
+        """
 
 def add_AccessServicer_to_server(servicer: AccessServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/rules.proto\x12\traftmq.v1\x1a\x15raftmq/v1/types.proto\"\xa8\x01\n\nAccessRule\x12\x0c\n\x04user\x18\x01 \x01(\t\x12)\n\x08resource\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ResourceKind\x12\x0c\n\x04name\x18\x03 \x01(\t\x12)\n\x05\x61llow\x18\x04 \x03(\x0e\x32\x1a.raftmq.v1.AccessOperation\x12(\n\x04\x64\x65ny\x18\x05 \x03(\x0e\x32\x1a.raftmq.v1.AccessOperation\"7\n\x0f\x41\x64\x64RulesRequest\x12$\n\x05rules\x18\x01 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\"c\n\x10\x41\x64\x64RulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\":\n\x12RemoveRulesRequest\x12$\n\x05rules\x18\x01 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\"f\n\x13RemoveRulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\":\n\x10ListRulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x18\n\x10include_bindings\x18\x46 \x01(\x08\"\x92\x01\n\x11ListRulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\x12\x14\n\x0c\x61re_enforced\x18\x03 \x01(\x08\x12\x16\n\x0e\x61\x64ministrators\x18\x04 \x03(\t*\xb1\x01\n\x0cResourceKind\x12\x1d\n\x19RESOURCE_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13RESOURCE_KIND_TOPIC\x10\x01\x12\x17\n\x13RESOURCE_KIND_GROUP\x10\x02\x12\x1a\n\x16RESOURCE_KIND_EXCHANGE\x10\x03\x12\x19\n\x15RESOURCE_KIND_CLUSTER\x10\x04\x12\x19\n\x15RESOURCE_KIND_BINDING\x10\x46*\xdf\x01\n\x0f\x41\x63\x63\x65ssOperation\x12 \n\x1c\x41\x43\x43\x45SS_OPERATION_UNSPECIFIED\x10\x00\x12\x19\n\x15\x41\x43\x43\x45SS_OPERATION_READ\x10\x01\x12\x1a\n\x16\x41\x43\x43\x45SS_OPERATION_WRITE\x10\x02\x12\x1b\n\x17\x41\x43\x43\x45SS_OPERATION_CREATE\x10\x03\x12\x1a\n\x16\x41\x43\x43\x45SS_OPERATION_ALTER\x10\x04\x12\x1b\n\x17\x41\x43\x43\x45SS_OPERATION_DELETE\x10\x05\x12\x1d\n\x19\x41\x43\x43\x45SS_OPERATION_DESCRIBE\x10\x06\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/rules.proto\x12\traftmq.v1\x1a\x15raftmq/v1/types.proto\"\xa8\x01\n\nAccessRule\x12\x0c\n\x04user\x18\x01 \x01(\t\x12)\n\x08resource\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ResourceKind\x12\x0c\n\x04name\x18\x03 \x01(\t\x12)\n\x05\x61llow\x18\x04 \x03(\x0e\x32\x1a.raftmq.v1.AccessOperation\x12(\n\x04\x64\x65ny\x18\x05 \x03(\x0e\x32\x1a.raftmq.v1.AccessOperation\"7\n\x0f\x41\x64\x64RulesRequest\x12$\n\x05rules\x18\x01 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\"c\n\x10\x41\x64\x64RulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\":\n\x12RemoveRulesRequest\x12$\n\x05rules\x18\x01 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\"f\n\x13RemoveRulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\"\x14\n\x12\x44isableAclsRequest\"@\n\x13\x44isableAclsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\":\n\x10ListRulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x18\n\x10include_bindings\x18\x46 \x01(\x08\"\x92\x01\n\x11ListRulesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12$\n\x05rules\x18\x02 \x03(\x0b\x32\x15.raftmq.v1.AccessRule\x12\x14\n\x0c\x61re_enforced\x18\x03 \x01(\x08\x12\x16\n\x0e\x61\x64ministrators\x18\x04 \x03(\t*\xb1\x01\n\x0cResourceKind\x12\x1d\n\x19RESOURCE_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13RESOURCE_KIND_TOPIC\x10\x01\x12\x17\n\x13RESOURCE_KIND_GROUP\x10\x02\x12\x1a\n\x16RESOURCE_KIND_EXCHANGE\x10\x03\x12\x19\n\x15RESOURCE_KIND_CLUSTER\x10\x04\x12\x19\n\x15RESOURCE_KIND_BINDING\x10\x46*\xdf\x01\n\x0f\x41\x63\x63\x65ssOperation\x12 \n\x1c\x41\x43\x43\x45SS_OPERATION_UNSPECIFIED\x10\x00\x12\x19\n\x15\x41\x43\x43\x45SS_OPERATION_READ\x10\x01\x12\x1a\n\x16\x41\x43\x43\x45SS_OPERATION_WRITE\x10\x02\x12\x1b\n\x17\x41\x43\x43\x45SS_OPERATION_CREATE\x10\x03\x12\x1a\n\x16\x41\x43\x43\x45SS_OPERATION_ALTER\x10\x04\x12\x1b\n\x17\x41\x43\x43\x45SS_OPERATION_DELETE\x10\x05\x12\x1d\n\x19\x41\x43\x43\x45SS_OPERATION_DESCRIBE\x10\x06\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.v1.rules_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_RESOURCEKIND']._serialized_start=762
-  _globals['_RESOURCEKIND']._serialized_end=939
-  _globals['_ACCESSOPERATION']._serialized_start=942
-  _globals['_ACCESSOPERATION']._serialized_end=1165
+  _globals['_RESOURCEKIND']._serialized_start=850
+  _globals['_RESOURCEKIND']._serialized_end=1027
+  _globals['_ACCESSOPERATION']._serialized_start=1030
+  _globals['_ACCESSOPERATION']._serialized_end=1253
   _globals['_ACCESSRULE']._serialized_start=60
   _globals['_ACCESSRULE']._serialized_end=228
   _globals['_ADDRULESREQUEST']._serialized_start=230
@@ -46,8 +46,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REMOVERULESREQUEST']._serialized_end=446
   _globals['_REMOVERULESRESPONSE']._serialized_start=448
   _globals['_REMOVERULESRESPONSE']._serialized_end=550
-  _globals['_LISTRULESREQUEST']._serialized_start=552
-  _globals['_LISTRULESREQUEST']._serialized_end=610
-  _globals['_LISTRULESRESPONSE']._serialized_start=613
-  _globals['_LISTRULESRESPONSE']._serialized_end=759
+  _globals['_DISABLEACLSREQUEST']._serialized_start=552
+  _globals['_DISABLEACLSREQUEST']._serialized_end=572
+  _globals['_DISABLEACLSRESPONSE']._serialized_start=574
+  _globals['_DISABLEACLSRESPONSE']._serialized_end=638
+  _globals['_LISTRULESREQUEST']._serialized_start=640
+  _globals['_LISTRULESREQUEST']._serialized_end=698
+  _globals['_LISTRULESRESPONSE']._serialized_start=701
+  _globals['_LISTRULESRESPONSE']._serialized_end=847
 # @@protoc_insertion_point(module_scope)

@@ -80,3 +80,29 @@ def test_client_side_acl_check_honors_wildcard_rules_and_allows_administrators()
     assert found.allows("billing", "describe", "cluster")
     assert not found.allows("billing", "alter", "cluster")
     assert found.allows("admin", "alter", "cluster")
+
+
+async def test_revoking_everything_or_deleting_a_user_keeps_denials(client_command: Command) -> None:
+    async def rules() -> list[tuple[str, list[str], list[str]]]:
+        return await listed(partial(client_command, "acl"))
+
+    await client_command("acl", "allow", "billing", "read", "--topic", "orders", "--group", "g")
+    await client_command("acl", "deny", "billing", "write", "--topic", "orders")
+    assert (await client_command("acl", "revoke", "billing", "--all")).code == OK
+    assert await rules() == [("topic orders", [], ["write"])]
+
+    await client_command("acl", "allow", "billing", "read", "--exchange", "events")
+    assert (await client_command("user", "delete", "billing")).code == OK, "the user has only a certificate"
+    assert await rules() == [("topic orders", [], ["write"])]
+    assert (await client_command("acl", "revoke", "billing", "--all", "--denied")).code == OK
+    assert await rules() == []
+
+
+async def test_revoking_everything_fails_while_rules_for_all_users_give_access(client_command: Command) -> None:
+    await client_command("acl", "allow", "*", "write", "--exchange", "public.*")
+    result = await client_command("acl", "revoke", "intern", "--all")
+    assert result.code == FAILED
+    assert "raftmq acl deny intern all --exchange '*'" in " ".join(result.err.split())
+    assert (await client_command("user", "delete", "*")).code == REFUSED
+    await client_command("acl", "deny", "intern", "all", "--exchange", "*")
+    assert (await client_command("acl", "revoke", "intern", "--all")).code == OK

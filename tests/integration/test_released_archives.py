@@ -64,6 +64,8 @@ async def running(directory: Path, *, is_secured: bool = False) -> AsyncIterator
         await cluster.start_all()
         await cluster.wait_ready()
         yield
+        if is_secured:
+            command(directory, "acl", "disable")
         await cluster.stop_all()
     finally:
         await end(cluster)

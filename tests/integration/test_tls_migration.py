@@ -243,6 +243,7 @@ async def test_unsecured_cluster_migrates_to_tls_and_acls_under_load(tmp_path: P
         await closing.scrape("billing")
         await programs.go_on()
 
+        await closing.run("raftmq acl disable")
         closing.write(BOTH)  # a step back
         await closing.restart(2)
         await programs.go_on()

@@ -1450,7 +1450,7 @@ const file_raftmq_v1_access_proto_rawDesc = "" +
 	"\x04user\x18\x01 \x01(\tR\x04user\"u\n" +
 	"\x16ListAccessKeysResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12(\n" +
-	"\x04keys\x18\x02 \x03(\v2\x14.raftmq.v1.AccessKeyR\x04keys2\xed\a\n" +
+	"\x04keys\x18\x02 \x03(\v2\x14.raftmq.v1.AccessKeyR\x04keys2\xbb\b\n" +
 	"\x06Access\x12>\n" +
 	"\x05Login\x12\x17.raftmq.v1.LoginRequest\x1a\x18.raftmq.v1.LoginResponse(\x010\x01\x12=\n" +
 	"\x06Logout\x12\x18.raftmq.v1.LogoutRequest\x1a\x19.raftmq.v1.LogoutResponse\x12=\n" +
@@ -1465,7 +1465,8 @@ const file_raftmq_v1_access_proto_rawDesc = "" +
 	"\x0eListAccessKeys\x12 .raftmq.v1.ListAccessKeysRequest\x1a!.raftmq.v1.ListAccessKeysResponse\x12C\n" +
 	"\bAddRules\x12\x1a.raftmq.v1.AddRulesRequest\x1a\x1b.raftmq.v1.AddRulesResponse\x12L\n" +
 	"\vRemoveRules\x12\x1d.raftmq.v1.RemoveRulesRequest\x1a\x1e.raftmq.v1.RemoveRulesResponse\x12F\n" +
-	"\tListRules\x12\x1b.raftmq.v1.ListRulesRequest\x1a\x1c.raftmq.v1.ListRulesResponseB\x90\x01\n" +
+	"\tListRules\x12\x1b.raftmq.v1.ListRulesRequest\x1a\x1c.raftmq.v1.ListRulesResponse\x12L\n" +
+	"\vDisableAcls\x12\x1d.raftmq.v1.DisableAclsRequest\x1a\x1e.raftmq.v1.DisableAclsResponseB\x90\x01\n" +
 	"\rcom.raftmq.v1B\vAccessProtoP\x01Z-raftmq.invalid/raftmq.git/clients/go/raftmqv1\xa2\x02\x03RXX\xaa\x02\tRaftmq.V1\xca\x02\tRaftmq\\V1\xe2\x02\x15Raftmq\\V1\\GPBMetadata\xea\x02\n" +
 	"Raftmq::V1b\x06proto3"
 
@@ -1513,9 +1514,11 @@ var file_raftmq_v1_access_proto_goTypes = []any{
 	(*AddRulesRequest)(nil),               // 27: raftmq.v1.AddRulesRequest
 	(*RemoveRulesRequest)(nil),            // 28: raftmq.v1.RemoveRulesRequest
 	(*ListRulesRequest)(nil),              // 29: raftmq.v1.ListRulesRequest
-	(*AddRulesResponse)(nil),              // 30: raftmq.v1.AddRulesResponse
-	(*RemoveRulesResponse)(nil),           // 31: raftmq.v1.RemoveRulesResponse
-	(*ListRulesResponse)(nil),             // 32: raftmq.v1.ListRulesResponse
+	(*DisableAclsRequest)(nil),            // 30: raftmq.v1.DisableAclsRequest
+	(*AddRulesResponse)(nil),              // 31: raftmq.v1.AddRulesResponse
+	(*RemoveRulesResponse)(nil),           // 32: raftmq.v1.RemoveRulesResponse
+	(*ListRulesResponse)(nil),             // 33: raftmq.v1.ListRulesResponse
+	(*DisableAclsResponse)(nil),           // 34: raftmq.v1.DisableAclsResponse
 }
 var file_raftmq_v1_access_proto_depIdxs = []int32{
 	2,  // 0: raftmq.v1.LoginResponse.session:type_name -> raftmq.v1.Session
@@ -1551,21 +1554,23 @@ var file_raftmq_v1_access_proto_depIdxs = []int32{
 	27, // 30: raftmq.v1.Access.AddRules:input_type -> raftmq.v1.AddRulesRequest
 	28, // 31: raftmq.v1.Access.RemoveRules:input_type -> raftmq.v1.RemoveRulesRequest
 	29, // 32: raftmq.v1.Access.ListRules:input_type -> raftmq.v1.ListRulesRequest
-	1,  // 33: raftmq.v1.Access.Login:output_type -> raftmq.v1.LoginResponse
-	4,  // 34: raftmq.v1.Access.Logout:output_type -> raftmq.v1.LogoutResponse
-	6,  // 35: raftmq.v1.Access.WhoAmI:output_type -> raftmq.v1.WhoAmIResponse
-	9,  // 36: raftmq.v1.Access.SetUser:output_type -> raftmq.v1.SetUserResponse
-	11, // 37: raftmq.v1.Access.AlterScramCredentials:output_type -> raftmq.v1.AlterScramCredentialsResponse
-	13, // 38: raftmq.v1.Access.DeleteUser:output_type -> raftmq.v1.DeleteUserResponse
-	15, // 39: raftmq.v1.Access.ListUsers:output_type -> raftmq.v1.ListUsersResponse
-	20, // 40: raftmq.v1.Access.CreateAccessKey:output_type -> raftmq.v1.CreateAccessKeyResponse
-	22, // 41: raftmq.v1.Access.DeleteAccessKey:output_type -> raftmq.v1.DeleteAccessKeyResponse
-	24, // 42: raftmq.v1.Access.ListAccessKeys:output_type -> raftmq.v1.ListAccessKeysResponse
-	30, // 43: raftmq.v1.Access.AddRules:output_type -> raftmq.v1.AddRulesResponse
-	31, // 44: raftmq.v1.Access.RemoveRules:output_type -> raftmq.v1.RemoveRulesResponse
-	32, // 45: raftmq.v1.Access.ListRules:output_type -> raftmq.v1.ListRulesResponse
-	33, // [33:46] is the sub-list for method output_type
-	20, // [20:33] is the sub-list for method input_type
+	30, // 33: raftmq.v1.Access.DisableAcls:input_type -> raftmq.v1.DisableAclsRequest
+	1,  // 34: raftmq.v1.Access.Login:output_type -> raftmq.v1.LoginResponse
+	4,  // 35: raftmq.v1.Access.Logout:output_type -> raftmq.v1.LogoutResponse
+	6,  // 36: raftmq.v1.Access.WhoAmI:output_type -> raftmq.v1.WhoAmIResponse
+	9,  // 37: raftmq.v1.Access.SetUser:output_type -> raftmq.v1.SetUserResponse
+	11, // 38: raftmq.v1.Access.AlterScramCredentials:output_type -> raftmq.v1.AlterScramCredentialsResponse
+	13, // 39: raftmq.v1.Access.DeleteUser:output_type -> raftmq.v1.DeleteUserResponse
+	15, // 40: raftmq.v1.Access.ListUsers:output_type -> raftmq.v1.ListUsersResponse
+	20, // 41: raftmq.v1.Access.CreateAccessKey:output_type -> raftmq.v1.CreateAccessKeyResponse
+	22, // 42: raftmq.v1.Access.DeleteAccessKey:output_type -> raftmq.v1.DeleteAccessKeyResponse
+	24, // 43: raftmq.v1.Access.ListAccessKeys:output_type -> raftmq.v1.ListAccessKeysResponse
+	31, // 44: raftmq.v1.Access.AddRules:output_type -> raftmq.v1.AddRulesResponse
+	32, // 45: raftmq.v1.Access.RemoveRules:output_type -> raftmq.v1.RemoveRulesResponse
+	33, // 46: raftmq.v1.Access.ListRules:output_type -> raftmq.v1.ListRulesResponse
+	34, // 47: raftmq.v1.Access.DisableAcls:output_type -> raftmq.v1.DisableAclsResponse
+	34, // [34:48] is the sub-list for method output_type
+	20, // [20:34] is the sub-list for method input_type
 	20, // [20:20] is the sub-list for extension type_name
 	20, // [20:20] is the sub-list for extension extendee
 	0,  // [0:20] is the sub-list for field type_name

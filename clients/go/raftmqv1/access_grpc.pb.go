@@ -32,6 +32,7 @@ const (
 	Access_AddRules_FullMethodName              = "/raftmq.v1.Access/AddRules"
 	Access_RemoveRules_FullMethodName           = "/raftmq.v1.Access/RemoveRules"
 	Access_ListRules_FullMethodName             = "/raftmq.v1.Access/ListRules"
+	Access_DisableAcls_FullMethodName           = "/raftmq.v1.Access/DisableAcls"
 )
 
 // AccessClient is the client API for Access service.
@@ -63,7 +64,8 @@ type AccessClient interface {
 	// ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
 	// password. The user is created with the first credential, and deleted with the last.
 	AlterScramCredentials(ctx context.Context, in *AlterScramCredentialsRequest, opts ...grpc.CallOption) (*AlterScramCredentialsResponse, error)
-	// Deletes a user, with their sessions and access keys.
+	// Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+	// name. Deny rules stay.
 	DeleteUser(ctx context.Context, in *DeleteUserRequest, opts ...grpc.CallOption) (*DeleteUserResponse, error)
 	// Lists the users that have a password or an access key, from this node's metadata.
 	ListUsers(ctx context.Context, in *ListUsersRequest, opts ...grpc.CallOption) (*ListUsersResponse, error)
@@ -81,6 +83,9 @@ type AccessClient interface {
 	RemoveRules(ctx context.Context, in *RemoveRulesRequest, opts ...grpc.CallOption) (*RemoveRulesResponse, error)
 	// Lists ACL rules from this node's metadata. Any user may list the rules that apply to them.
 	ListRules(ctx context.Context, in *ListRulesRequest, opts ...grpc.CallOption) (*ListRulesResponse, error)
+	// Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+	// have had one. Each node enforces ACLs until it restarts without the section.
+	DisableAcls(ctx context.Context, in *DisableAclsRequest, opts ...grpc.CallOption) (*DisableAclsResponse, error)
 }
 
 type accessClient struct {
@@ -224,6 +229,16 @@ func (c *accessClient) ListRules(ctx context.Context, in *ListRulesRequest, opts
 	return out, nil
 }
 
+func (c *accessClient) DisableAcls(ctx context.Context, in *DisableAclsRequest, opts ...grpc.CallOption) (*DisableAclsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DisableAclsResponse)
+	err := c.cc.Invoke(ctx, Access_DisableAcls_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AccessServer is the server API for Access service.
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
@@ -253,7 +268,8 @@ type AccessServer interface {
 	// ends the user's sessions. A mechanism that is not named keeps its credential, and so its old
 	// password. The user is created with the first credential, and deleted with the last.
 	AlterScramCredentials(context.Context, *AlterScramCredentialsRequest) (*AlterScramCredentialsResponse, error)
-	// Deletes a user, with their sessions and access keys.
+	// Deletes a user, with their sessions and access keys, and removes what ACL rules allow that
+	// name. Deny rules stay.
 	DeleteUser(context.Context, *DeleteUserRequest) (*DeleteUserResponse, error)
 	// Lists the users that have a password or an access key, from this node's metadata.
 	ListUsers(context.Context, *ListUsersRequest) (*ListUsersResponse, error)
@@ -271,6 +287,9 @@ type AccessServer interface {
 	RemoveRules(context.Context, *RemoveRulesRequest) (*RemoveRulesResponse, error)
 	// Lists ACL rules from this node's metadata. Any user may list the rules that apply to them.
 	ListRules(context.Context, *ListRulesRequest) (*ListRulesResponse, error)
+	// Lets nodes start without a `permissions` section, which a cluster refuses once all its nodes
+	// have had one. Each node enforces ACLs until it restarts without the section.
+	DisableAcls(context.Context, *DisableAclsRequest) (*DisableAclsResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }
 
@@ -319,6 +338,9 @@ func (UnimplementedAccessServer) RemoveRules(context.Context, *RemoveRulesReques
 }
 func (UnimplementedAccessServer) ListRules(context.Context, *ListRulesRequest) (*ListRulesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListRules not implemented")
+}
+func (UnimplementedAccessServer) DisableAcls(context.Context, *DisableAclsRequest) (*DisableAclsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DisableAcls not implemented")
 }
 func (UnimplementedAccessServer) mustEmbedUnimplementedAccessServer() {}
 func (UnimplementedAccessServer) testEmbeddedByValue()                {}
@@ -564,6 +586,24 @@ func _Access_ListRules_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Access_DisableAcls_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DisableAclsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServer).DisableAcls(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Access_DisableAcls_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServer).DisableAcls(ctx, req.(*DisableAclsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Access_ServiceDesc is the grpc.ServiceDesc for Access service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -618,6 +658,10 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListRules",
 			Handler:    _Access_ListRules_Handler,
+		},
+		{
+			MethodName: "DisableAcls",
+			Handler:    _Access_DisableAcls_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

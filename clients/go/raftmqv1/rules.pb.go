@@ -425,6 +425,86 @@ func (x *RemoveRulesResponse) GetRules() []*AccessRule {
 	return nil
 }
 
+type DisableAclsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DisableAclsRequest) Reset() {
+	*x = DisableAclsRequest{}
+	mi := &file_raftmq_v1_rules_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DisableAclsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DisableAclsRequest) ProtoMessage() {}
+
+func (x *DisableAclsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_rules_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DisableAclsRequest.ProtoReflect.Descriptor instead.
+func (*DisableAclsRequest) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{5}
+}
+
+type DisableAclsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DisableAclsResponse) Reset() {
+	*x = DisableAclsResponse{}
+	mi := &file_raftmq_v1_rules_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DisableAclsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DisableAclsResponse) ProtoMessage() {}
+
+func (x *DisableAclsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_rules_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DisableAclsResponse.ProtoReflect.Descriptor instead.
+func (*DisableAclsResponse) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *DisableAclsResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
 type ListRulesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only rules that are about this user, those for all users among them. Empty: all rules.
@@ -437,7 +517,7 @@ type ListRulesRequest struct {
 
 func (x *ListRulesRequest) Reset() {
 	*x = ListRulesRequest{}
-	mi := &file_raftmq_v1_rules_proto_msgTypes[5]
+	mi := &file_raftmq_v1_rules_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -449,7 +529,7 @@ func (x *ListRulesRequest) String() string {
 func (*ListRulesRequest) ProtoMessage() {}
 
 func (x *ListRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_rules_proto_msgTypes[5]
+	mi := &file_raftmq_v1_rules_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -462,7 +542,7 @@ func (x *ListRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRulesRequest.ProtoReflect.Descriptor instead.
 func (*ListRulesRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{5}
+	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListRulesRequest) GetUser() string {
@@ -494,7 +574,7 @@ type ListRulesResponse struct {
 
 func (x *ListRulesResponse) Reset() {
 	*x = ListRulesResponse{}
-	mi := &file_raftmq_v1_rules_proto_msgTypes[6]
+	mi := &file_raftmq_v1_rules_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -506,7 +586,7 @@ func (x *ListRulesResponse) String() string {
 func (*ListRulesResponse) ProtoMessage() {}
 
 func (x *ListRulesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_rules_proto_msgTypes[6]
+	mi := &file_raftmq_v1_rules_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -519,7 +599,7 @@ func (x *ListRulesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRulesResponse.ProtoReflect.Descriptor instead.
 func (*ListRulesResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{6}
+	return file_raftmq_v1_rules_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListRulesResponse) GetHeader() *ResponseHeader {
@@ -571,7 +651,10 @@ const file_raftmq_v1_rules_proto_rawDesc = "" +
 	"\x05rules\x18\x01 \x03(\v2\x15.raftmq.v1.AccessRuleR\x05rules\"u\n" +
 	"\x13RemoveRulesResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12+\n" +
-	"\x05rules\x18\x02 \x03(\v2\x15.raftmq.v1.AccessRuleR\x05rules\"Q\n" +
+	"\x05rules\x18\x02 \x03(\v2\x15.raftmq.v1.AccessRuleR\x05rules\"\x14\n" +
+	"\x12DisableAclsRequest\"H\n" +
+	"\x13DisableAclsResponse\x121\n" +
+	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\"Q\n" +
 	"\x10ListRulesRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12)\n" +
 	"\x10include_bindings\x18F \x01(\bR\x0fincludeBindings\"\xbe\x01\n" +
@@ -612,7 +695,7 @@ func file_raftmq_v1_rules_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_rules_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_raftmq_v1_rules_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_raftmq_v1_rules_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_raftmq_v1_rules_proto_goTypes = []any{
 	(ResourceKind)(0),           // 0: raftmq.v1.ResourceKind
 	(AccessOperation)(0),        // 1: raftmq.v1.AccessOperation
@@ -621,27 +704,30 @@ var file_raftmq_v1_rules_proto_goTypes = []any{
 	(*AddRulesResponse)(nil),    // 4: raftmq.v1.AddRulesResponse
 	(*RemoveRulesRequest)(nil),  // 5: raftmq.v1.RemoveRulesRequest
 	(*RemoveRulesResponse)(nil), // 6: raftmq.v1.RemoveRulesResponse
-	(*ListRulesRequest)(nil),    // 7: raftmq.v1.ListRulesRequest
-	(*ListRulesResponse)(nil),   // 8: raftmq.v1.ListRulesResponse
-	(*ResponseHeader)(nil),      // 9: raftmq.v1.ResponseHeader
+	(*DisableAclsRequest)(nil),  // 7: raftmq.v1.DisableAclsRequest
+	(*DisableAclsResponse)(nil), // 8: raftmq.v1.DisableAclsResponse
+	(*ListRulesRequest)(nil),    // 9: raftmq.v1.ListRulesRequest
+	(*ListRulesResponse)(nil),   // 10: raftmq.v1.ListRulesResponse
+	(*ResponseHeader)(nil),      // 11: raftmq.v1.ResponseHeader
 }
 var file_raftmq_v1_rules_proto_depIdxs = []int32{
 	0,  // 0: raftmq.v1.AccessRule.resource:type_name -> raftmq.v1.ResourceKind
 	1,  // 1: raftmq.v1.AccessRule.allow:type_name -> raftmq.v1.AccessOperation
 	1,  // 2: raftmq.v1.AccessRule.deny:type_name -> raftmq.v1.AccessOperation
 	2,  // 3: raftmq.v1.AddRulesRequest.rules:type_name -> raftmq.v1.AccessRule
-	9,  // 4: raftmq.v1.AddRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
+	11, // 4: raftmq.v1.AddRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
 	2,  // 5: raftmq.v1.AddRulesResponse.rules:type_name -> raftmq.v1.AccessRule
 	2,  // 6: raftmq.v1.RemoveRulesRequest.rules:type_name -> raftmq.v1.AccessRule
-	9,  // 7: raftmq.v1.RemoveRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
+	11, // 7: raftmq.v1.RemoveRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
 	2,  // 8: raftmq.v1.RemoveRulesResponse.rules:type_name -> raftmq.v1.AccessRule
-	9,  // 9: raftmq.v1.ListRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
-	2,  // 10: raftmq.v1.ListRulesResponse.rules:type_name -> raftmq.v1.AccessRule
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	11, // 9: raftmq.v1.DisableAclsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	11, // 10: raftmq.v1.ListRulesResponse.header:type_name -> raftmq.v1.ResponseHeader
+	2,  // 11: raftmq.v1.ListRulesResponse.rules:type_name -> raftmq.v1.AccessRule
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_rules_proto_init() }
@@ -656,7 +742,7 @@ func file_raftmq_v1_rules_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_rules_proto_rawDesc), len(file_raftmq_v1_rules_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   7,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated
 
 import typer
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
-from raftmq.cli.exit_codes import ExitCode
+from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
 from raftmq.common.auth.roles import Role, rules_of
 
@@ -171,12 +172,15 @@ async def revoke(
     *,
     resources: ResourceOptions,
     denied: Annotated[bool, typer.Option("--denied", help="Remove deny rules instead of allow rules.")] = False,
-    every: Annotated[bool, typer.Option("--all", help="Remove all ACLs of the user.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Remove all allow rules of the user, or with --denied all deny rules.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Remove permissions that 'allow' or 'grant' added, for exactly the given names.
 
-    Long polls and streams that are no longer allowed are ended.
+    Long polls and streams that are no longer allowed are ended. With --all, the command fails if the user still has
+    access afterwards, as an administrator or through the rules for all users.
 
     \b
     raftmq acl revoke billing write --topic 'invoices.*'
@@ -185,15 +189,67 @@ async def revoke(
     words = _parse_operations(operations)
     if every and (resources != ResourceOptions() or operations != EVERYTHING):
         raise typer.BadParameter(
-            "cannot be combined with operations or resources: it removes all ACLs of the user", param_hint="--all"
+            "cannot be combined with operations or resources: it covers all of them", param_hint="--all"
         )
+    if every:
+        await _revoke_all(target, user, denied=denied, as_json=as_json)
+        return
     allowed, forbidden = ((), words) if denied else (words, ())
-    rules = [] if every else [AccessRule(user, *of, allowed, forbidden) for of in resources.selected_resources()]
+    rules = [AccessRule(user, *of, allowed, forbidden) for of in resources.selected_resources()]
     async with target.client() as client:
-        if every:
-            rules = [rule for rule in (await client.admin.list_rules(user)).rules if rule.user == user]
-        left = await client.admin.remove_rules(rules) if rules else ()
+        left = await client.admin.remove_rules(rules)
     _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs for these names")
+
+
+async def _revoke_all(target: Target, user: str, *, denied: bool, as_json: bool) -> None:
+    async with target.client() as client:
+        listed = await client.admin.list_rules(user)
+        own = [rule for rule in listed.rules if rule.user == user]
+        allowing = [replace(rule, deny=()) for rule in own if rule.allow]
+        denying = [replace(rule, allow=()) for rule in own if rule.deny]
+        removed, left = (denying, allowing) if denied else (allowing, denying)
+        if removed:
+            await client.admin.remove_rules(removed)
+    _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs")
+    if not denied:
+        _check_has_no_access(user, listed)
+
+
+def _check_has_no_access(user: str, listed: AccessRules) -> None:
+    """Raise CommandError if `user` has access without any allow rule of their own."""
+    if user in listed.administrators:
+        raise CommandError(
+            f"{user} still has full access, as an administrator",
+            hint="remove the name from 'permissions.administrators' in cluster.yml, and restart the nodes",
+        )
+    listed = replace(listed, are_enforced=True)
+    shared = [rule for rule in listed.rules if rule.user != user]
+    if resources := dict.fromkeys(
+        rule.resource
+        for rule in shared
+        if any(listed.allows(user, word, rule.resource, rule.name) for word in rule.allow)
+    ):
+        options = " ".join(f"--{name}" + " '*'" * (name != "cluster") for name in resources)
+        raise CommandError(
+            f"the allow rules of {user} were removed, but the rules for all users still give {user} access",
+            hint=f"to end that too, run: raftmq acl deny {shlex.quote(user)} all {options}",
+        )
+
+
+@app.command()
+@client_command
+async def disable(target: Target, as_json: JsonOption = False) -> None:
+    """Let nodes start without the 'permissions' section, and so give every client full access.
+
+    Once all nodes have run with that section, a node that lacks it refuses to start. After this command, remove the
+    section and restart the nodes. Each enforces ACLs until then, and the rules are kept.
+    """
+    async with target.client() as client:
+        await client.admin.disable_acls()
+    if as_json:
+        output.show_json({"are_required": False})
+    else:
+        output.print_text("nodes may now start without 'permissions': remove it from cluster.yml, and restart them")
 
 
 @app.command("list")

@@ -63,6 +63,21 @@ def restore(
             help="Only store the missing or damaged objects of tiered topics again. The cluster may keep running.",
         ),
     ] = False,
+    allow_incomplete: Annotated[
+        bool,
+        typer.Option(
+            "--allow-incomplete",
+            help="Restore a backup that lacks partitions, records or parts of transactions. Missing partitions are "
+            "created empty.",
+        ),
+    ] = False,
+    disable_acls: Annotated[
+        bool,
+        typer.Option(
+            "--disable-acls",
+            help="Restore a cluster that enforced ACLs with a cluster.yml that has no 'permissions' section.",
+        ),
+    ] = False,
     key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
     node: Annotated[
@@ -125,7 +140,11 @@ def restore(
         status = stack.enter_context(output.notices.status(escape(f"reading {local}")))
         opened = _open_selected_backup(local, selection)
         used_id = restore_id or new_restore_id()
+        if not disable_acls:
+            _check_keeps_acls(opened, cluster)
         plan = plan_restore(opened, cluster, used_id)
+        if not allow_incomplete:
+            _check_complete(opened, plan, was_chosen=point is not None)
         check_disk_space(opened, plan, {node_id: cluster.node(node_id).data_directory for node_id in nodes})
         done: list[RestoredNode] = []
         for node_id in nodes:
@@ -146,7 +165,34 @@ def restore(
             output.print_notice(line)
         _show_restored_nodes(opened, done)
         if not restore_id:
-            _show_other_host_commands(cluster, used_id, done, local, key_file, selection)
+            options = (
+                selection.arguments + ["--allow-incomplete"] * allow_incomplete + ["--disable-acls"] * disable_acls
+            )
+            _show_other_host_commands(cluster, used_id, done, local, key_file, options)
+
+
+def _check_keeps_acls(backup: Backup, cluster: ClusterConfig) -> None:
+    if backup.metadata.image.acl_enforcement.is_required and cluster.permissions is None:
+        raise CommandError(
+            "the backup is of a cluster that enforces ACLs, but cluster.yml has no 'permissions' section",
+            hint="add the section, or pass --disable-acls to give every client full access",
+            code=ExitCode.REFUSED,
+        )
+
+
+def _check_complete(backup: Backup, plan: RestorePlan, *, was_chosen: bool) -> None:
+    """Raise CommandError if the backup lacks data. A restore point's missing partitions are accepted if it
+    `was_chosen` by its id, because the list of restore points shows that it is incomplete."""
+    gaps = [] if was_chosen else missing_partition_lines(backup.missing)
+    gaps += lost_offset_lines(_lost_records(backup))
+    if plan.transactions.partial:
+        gaps.append("some committed transactions are partial")
+    if gaps:
+        raise CommandError(
+            "\n  ".join(["the backup is incomplete, so nothing was restored:", *gaps]),
+            hint="restore another backup, or pass --allow-incomplete to restore what this one has",
+            code=ExitCode.REFUSED,
+        )
 
 
 def _open_selected_backup(local: LocalBackup, selection: TopicSelection) -> Backup:
@@ -263,7 +309,7 @@ def _show_other_host_commands(
     done: list[RestoredNode],
     local: LocalBackup,
     key_file: Path | None,
-    selection: TopicSelection,
+    options: list[str],
 ) -> None:
     """Print the command to run on the other hosts to restore their nodes."""
     others = sorted({entry.id for entry in cluster.nodes} - {restored.node for restored in done})
@@ -272,7 +318,7 @@ def _show_other_host_commands(
         source = [local.location]
         source += ["--point", local.point.id] if local.point else []
         source += ["--key-file", str(key_file)] if key_file else []
-        source += selection.arguments
+        source += options
         output.print_notice(
             f"on the hosts of the other nodes ({which}), run this within a day, with copies of the same backup and "
             f"cluster.yml:\n  raftmq restore {shlex.join(source)} --node {others[0]} --restore-id {restore_id}"

@@ -73,7 +73,10 @@ def password(
 @app.command()
 @client_command
 async def delete(target: Target, user: UserArgument, as_json: JsonOption = False) -> None:
-    """Delete a user and the user's access keys. Applications that use them are logged out immediately."""
+    """Delete a user with their access keys and allow rules. Their applications are logged out immediately.
+
+    Deny rules stay, because a certificate or a token can have the same name.
+    """
     async with target.client() as client:
         await client.users.delete(user)
     _print_result("deleted", user, as_json=as_json)

@@ -71,7 +71,7 @@ async def delete(
         bool, typer.Option("--force", help="Also delete its durable queues, their messages, and its exchanges.")
     ] = False,
 ) -> None:
-    """Delete a virtual host with its transient queues, policies and ACLs, and close its connections."""
+    """Delete a virtual host with its transient queues, policies and allow rules, and close its connections."""
     async with target.client() as client:
         await client.admin.delete_virtual_host(name, force=force)
     output.print_text(output.make_printable(f"deleted virtual host {name}"))

@@ -168,6 +168,7 @@ class BlockingAdmin(_BlockingApi[Admin]):
     list_quotas = waited(Admin.list_quotas)
     add_rules = waited(Admin.add_rules)
     remove_rules = waited(Admin.remove_rules)
+    disable_acls = waited(Admin.disable_acls)
     list_rules = waited(Admin.list_rules)
     grant_role = waited(Admin.grant_role)
 

@@ -63,6 +63,13 @@ class UserDirectory(Protocol):
     def verifier(self, name: str, mechanism: str) -> Verifier | None: ...
 
 
+class SessionKeySource(Protocol):
+    """Provides the key that signs sessions. ``SessionKeys`` implements this protocol, and documents each method."""
+
+    def current(self) -> bytes: ...
+    async def ensure(self) -> None: ...
+
+
 @frozen
 class LoginResult:
     caller: Caller
@@ -98,10 +105,14 @@ class Authenticator:
         clock: Callable[[], float] = time.time,
         seeds: SeedFileCache | None = None,
         *,
+        session_keys: SessionKeySource | None = None,
         note_failure: Callable[[str, str], None] | None = None,
         note_rejected_token: Callable[[RaftmqError, str], None] | None = None,
     ) -> None:
-        """Create an authenticator. `users` returns the node's latest users, and `clock` the time in Unix seconds."""
+        """Create an authenticator. `users` returns the node's latest users, and `clock` the time in Unix seconds.
+
+        Without `session_keys`, the users' secret signs sessions.
+        """
         self._users = users
         self.cluster_id = cluster_id
         self._token_verifier = tokens
@@ -117,7 +128,9 @@ class Authenticator:
         """Rejected passwords, with the version of their user. Repeating one does not count as a guess, because a
         browser or job that keeps sending an old password must not lock out everyone at its address.
         """
-        self._signer: SessionSigner | None = None
+        self._session_keys = session_keys
+        self._signer: tuple[bytes, SessionSigner] | None = None
+        """The key that was last used, and its signer."""
         self._hashing_lock = asyncio.Lock()
         self._cache_hmac_key = secrets.token_bytes(32)
 
@@ -161,6 +174,7 @@ class Authenticator:
         expires_s = self._clock() + TRUSTED_S
         match scheme.lower():
             case "bearer" if credential.startswith(PREFIX):
+                await self.ensure_session_key()
                 session = self.verify_session(credential)
                 self._check_issuer(session)
                 caller = Caller.user(session.name, session.proven_until_s, self.groups(session.group_ids))
@@ -197,7 +211,7 @@ class Authenticator:
         """Verify a session token, and return its session.
 
         Raises Unauthenticated if the token is invalid, expired or revoked, and NotReady if this node does not have the
-        cluster's signing secret yet.
+        cluster's key for sessions yet.
         """
         users = self._users()
         session = self._session_signer(users).read(token)
@@ -314,6 +328,7 @@ class Authenticator:
         if signature is None or await asyncio.to_thread(is_for_empty_password, verifier):
             self._reject_login(exchange.user, address)
         self._password_throttle.note_success(exchange.user, address)
+        await self.ensure_session_key()
         return signature, self.sign_in(SessionKind.PASSWORD, exchange.user, version)
 
     def _verifier_or_decoy(self, name: str, mechanism: str) -> Verifier:
@@ -362,6 +377,7 @@ class Authenticator:
         authorization = f"Basic {base64.b64encode(credential).decode()}"
         users = self._users()  # if the user is replaced while the password is hashed, the session must not survive it
         caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
+        await self.ensure_session_key()
         return self.sign_in(SessionKind.PASSWORD, caller.name, users.version(caller.name), lifetime_s=lifetime_s)
 
     @property
@@ -385,12 +401,18 @@ class Authenticator:
         """Return the time until a login expires. It is at least 1, because Kafka's clients take 0 for no limit."""
         return max(1, int((signed_in.expires_s - self._clock()) * 1000))
 
+    async def ensure_session_key(self) -> None:
+        """Obtain the key that signs sessions if necessary. Raises the errors of an unavailable controller."""
+        if self._session_keys is not None:
+            await self._session_keys.ensure()
+
     def _session_signer(self, users: UserDirectory) -> SessionSigner:
-        if self._signer is None:
-            if not users.secret:
-                raise NotReady("this node has not yet received the cluster's secret for signing sessions")
-            self._signer = SessionSigner(users.secret, self.cluster_id)  # the secret never changes
-        return self._signer
+        key = users.secret if self._session_keys is None else self._session_keys.current()
+        if not key:
+            raise NotReady("this node has not yet received the cluster's key for signing sessions")
+        if self._signer is None or self._signer[0] != key:
+            self._signer = key, SessionSigner(key, self.cluster_id)
+        return self._signer[1]
 
     def _reject_login(self, name: str, address: str) -> NoReturn:
         self._password_throttle.failed(name, address)

@@ -3,7 +3,7 @@
     rmq1.BASE64URL(signature, kind, version, expiry, name)
     rmq1.BASE64URL(signature, kind, version, expiry, issuer, number of groups, groups, name)    for OpenID Connect
 
-The signing key is derived from the cluster secret, which all nodes have. So a client logs in once, at any node, and no
+All nodes have the signing key (``node.controller.session_keys``). So a client logs in once, at any node, and no
 node keeps a session table that a restart would lose. A session ends when it expires, or when its user is deleted or
 gets a new password, both of which change the user's version. A logout also ends it: the metadata lists logged-out
 sessions until they would have expired. This module does no I/O.
@@ -80,9 +80,7 @@ class Session:
 
 class SessionSigner:
     def __init__(self, secret: bytes, cluster_id: str) -> None:
-        """Create a session token signer whose key is derived from the cluster's `secret` and id. A cluster restored
-        from a backup has the same secret but a new id, so it rejects the old tokens.
-        """
+        """Create a session token signer whose key is derived from `secret` and the cluster's id."""
         assert secret, "a signature without a secret proves nothing"
         self._key = hmac.digest(secret, b"session " + cluster_id.encode(), "sha256")
         # With a key of their own, these sessions are rejected by releases that would misread them.

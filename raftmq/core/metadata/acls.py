@@ -73,6 +73,13 @@ def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[Rule
     return _rule_change_events(image.rules, removed, lambda present, gone: present & ~gone)
 
 
+def revoke_all(rules: Rules, user: str) -> Sequence[RulesSet]:
+    """Remove everything that the rules of `user` allow. Denials stay, because they restrict other grants."""
+    own = sorted(rules[user].by_name.items()) if user in rules else ()
+    changed = tuple(replace(rule, allow=0) for _, rule in own if rule.allow)
+    return [RulesSet(changed)] if changed else []
+
+
 def _rule_change_events(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
     """Return the metadata event that applies the `given` ACL rules, or no event if nothing would change. `combine` adds
     or removes the given permission bits in an existing rule.

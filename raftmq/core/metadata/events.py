@@ -17,7 +17,9 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.common.settings_schema import Schema
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_definitions import DefinitionsApplied
 from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
 from raftmq.core.metadata.policies import PolicyEvent
@@ -288,6 +290,8 @@ Event = (
     | QuotaEvent
     | UserEvent
     | RulesSet
+    | AclEnforcementSet
+    | DefinitionsApplied
     | ShareGroupSet
     | VirtualHostEvent
 )

@@ -22,7 +22,9 @@ from typing import Any
 from raftmq.common.auth.acl_rules import VHOST_SEPARATOR, Resource, Rule
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId, ReplicaId
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_definitions import DefinitionsApplied
 from raftmq.core.metadata.applied_policy import PolicyApplied
 from raftmq.core.metadata.events import (
     ClusterVersionRaised,
@@ -52,7 +54,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverr
 from raftmq.core.metadata.quota import QuotaEvent
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.streams import is_stream
-from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, UserEvent, UserSet
+from raftmq.core.metadata.users import KeyEvent, SealsRequired, SessionEnded, SessionKeySet, UserEvent, UserSet
 from raftmq.core.metadata.virtual_hosts import VirtualHostAltered, VirtualHostEvent
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
@@ -130,6 +132,9 @@ MIRRORS = 13  # topics may be mirrored, and their leaders may append batches of 
 DUE_TIMES = 13  # leaders may propose queue commands of version 10, and groups follow ``queues.settings.DUE_RULES``
 PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
+REQUIRED_ACLS = 17  # the metadata may say that nodes must enforce ACLs, which older nodes would not obey
+APPLIED_DEFINITIONS = 17  # the metadata may list the entries of definitions files that the cluster has had
+SESSION_KEYS = 17  # sessions are signed with a key that is not in the metadata, and that older nodes lack
 VIRTUAL_HOST_ACLS = 14  # the controller deletes the ACL rules of a virtual host together with it
 LATE_ROUTING = 14  # delayed AMQP messages wait in a holding queue, and all nodes route them when they are due
 PAGED_STATE = 14  # leaders may propose commands of version 11, after which a partition stores its state in pages
@@ -187,6 +192,12 @@ def required_version(event: Event) -> int:
         return MIRRORS
     if isinstance(event, TopicPromoted | TopicDemoted):
         return FAILBACK
+    if isinstance(event, AclEnforcementSet):
+        return REQUIRED_ACLS
+    if isinstance(event, DefinitionsApplied):
+        return APPLIED_DEFINITIONS
+    if isinstance(event, SessionKeySet):
+        return SESSION_KEYS
     if isinstance(event, SealsRequired):
         return SEALS
     if isinstance(event, VirtualHostEvent):

@@ -15,7 +15,9 @@ from raftmq.common.auth.acl_rules import Rules, all_rules, with_rules
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.core.metadata import events
+from raftmq.core.metadata.acl_enforcement import NOT_REQUIRED, AclEnforcementSet
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_definitions import AppliedDefinitions, DefinitionsApplied, replay_definitions
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
@@ -264,6 +266,8 @@ class MetadataImage:
     share_groups: ShareGroups = field(default_factory=_empty_map)
     users: Users = NO_USERS
     rules: Rules = field(default_factory=dict)
+    acl_enforcement: AclEnforcementSet = NOT_REQUIRED
+    applied_definitions: AppliedDefinitions = field(default_factory=_empty_map)
     topic_names: Mapping[int, str] = field(default_factory=_empty_map)
     """The topic names, keyed by topic id."""
     loads: Mapping[NodeId, NodeLoad] = field(default_factory=_empty_map)
@@ -392,6 +396,10 @@ class MetadataImage:
         match event:
             case ShareGroupSet():
                 return replace(self, share_groups=replay_share_group(self.share_groups, event))
+            case AclEnforcementSet():
+                return replace(self, acl_enforcement=event)
+            case DefinitionsApplied():
+                return replace(self, applied_definitions=replay_definitions(self.applied_definitions, event))
             case PolicyApplied():
                 return self._apply_policy(event)
             case events.NodeRegistered():
@@ -502,6 +510,8 @@ class MetadataImage:
             *sorted(self.share_groups.items()),
             self.users.content(),
             all_rules(self.rules),
+            *([] if self.acl_enforcement == NOT_REQUIRED else [self.acl_enforcement]),
+            *sorted(self.applied_definitions),
         )
         return blake2b(repr(content).encode(), digest_size=16).hexdigest()
 

@@ -26,6 +26,7 @@ from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.common.settings_schema import Schema
 from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
 from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage, NodeRecord, OperationRecord, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import SharedMap, changed_keys, differences
@@ -77,6 +78,9 @@ class Table(IntEnum):
     """The user name follows."""
     RULE = 13
     """The user name, a zero byte, the kind of resource as one byte, and the name of the resource follow."""
+    ACL_ENFORCEMENT = 14
+    APPLIED_DEFINITION = 15
+    """The digest of the entry follows. The value is empty."""
     VIRTUAL_HOST = 70
     """The prefix of the virtual host follows."""
     VIRTUAL_HOST_SETTINGS = 71
@@ -93,6 +97,7 @@ class Table(IntEnum):
 
 _NUMBER_BYTES = 8
 _COUNTERS = tuple(field.name for field in rows_pb2.MetadataHeaderRow.DESCRIPTOR.fields if field.name != "applied")
+_SHARED_BY_USERS = tuple(field.name for field in rows_pb2.MetadataUsersRow.DESCRIPTOR.fields)
 _SETTINGS: dict[type, tuple[Schema[Any], type[Message]]] = {
     TopicSettings: (TOPIC_SETTINGS, storage_pb2.TopicAltered),
     QueueSettings: (QUEUE_GROUP_SETTINGS, storage_pb2.QueueGroupSet),
@@ -143,6 +148,11 @@ def changes(before: MetadataImage, after: MetadataImage) -> dict[bytes, bytes | 
             *_table_changes(Table.SHARE_GROUP, storage_pb2.ShareGroupSet, before.share_groups, after.share_groups),
             *_user_changes(before.users, after.users),
             *_rule_changes(before.rules, after.rules),
+            *_acl_enforcement_changes(before.acl_enforcement, after.acl_enforcement),
+            *(
+                (Table.APPLIED_DEFINITION.key(digest), b"")
+                for digest in changed_keys(before.applied_definitions, after.applied_definitions)
+            ),
         )
     )
 
@@ -212,11 +222,9 @@ def _exchange_changes(before: Mapping[str, ExchangeRecord], after: Mapping[str, 
 
 
 def _user_changes(before: Users, after: Users) -> Iterator[Change]:
-    if (after.newest_version, after.seals) != (before.newest_version, before.seals):
-        shared = rows_pb2.MetadataUsersRow(
-            newest_version=after.newest_version, secret=after.secret, seals_since_ms=after.seals_since_ms
-        )
-        yield Table.USERS.key(), shared.SerializeToString()
+    old, new = ({name: getattr(users, name) for name in _SHARED_BY_USERS} for users in (before, after))
+    if new != old:
+        yield Table.USERS.key(), rows_pb2.MetadataUsersRow(**new).SerializeToString()
     yield from _table_changes(Table.USER, storage_pb2.UserSet, before.by_name, after.by_name)
     yield from _table_changes(Table.ACCESS_KEY, storage_pb2.AccessKeyMade, before.keys, after.keys)
     for name in changed_keys(before.ended, after.ended):
@@ -232,6 +240,11 @@ def _rule_changes(before: Rules, after: Rules) -> Iterator[Change]:
             rule = new.get((resource, name))
             key = Table.RULE.key(user, "\0", chr(resource), name)
             yield key, None if rule is None else _encode(storage_pb2.AccessRule, rule)
+
+
+def _acl_enforcement_changes(before: AclEnforcementSet, after: AclEnforcementSet) -> Iterator[Change]:
+    if after != before:
+        yield Table.ACL_ENFORCEMENT.key(), _encode(storage_pb2.AclEnforcementSet, after)
 
 
 # -- decoding ----------------------------------------------------------------------------------------------------------
@@ -275,6 +288,10 @@ def decode(stored: Iterable[tuple[bytes, bytes]]) -> tuple[MetadataImage, storag
         share_groups=_index_by(lambda group: group.name, share_groups),
         users=_decode_users(tables),
         rules=with_rules({}, list(_decode_records(Rule, storage_pb2.AccessRule, tables[Table.RULE]))),
+        acl_enforcement=from_message(
+            AclEnforcementSet, _parse_single_row(storage_pb2.AclEnforcementSet, tables[Table.ACL_ENFORCEMENT])
+        ),
+        applied_definitions=SharedMap({digest.decode(): True for digest, _ in tables[Table.APPLIED_DEFINITION]}),
     )
     return image.with_rebuilt_indexes(), head.applied
 

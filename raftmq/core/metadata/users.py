@@ -1,8 +1,9 @@
 """Stores users, their password verifiers and their access keys in the cluster metadata. It does no I/O.
 
 The metadata holds password verifiers, from which no password can be recovered, and the secret with which nodes sign
-sessions. Neither appears in a ``repr``, so no log line, error or trace shows them. They are in the controller's log,
-and therefore in backups. The metadata holds no secret part of an access key: see ``raftmq.common.auth.access_keys``.
+headers. Neither appears in a ``repr``, so no log line, error or trace shows them. They are in the controller's log,
+and therefore in backups. The metadata holds no secret part of an access key (see ``raftmq.common.auth.access_keys``),
+and only a fingerprint of the key that signs sessions.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from raftmq.common.auth import rabbitmq_passwords
+from raftmq.common.auth.acl_rules import EVERYONE
 from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.metadata.acls import RulesSet, revoke_all
 from raftmq.core.metadata.immutable_maps import with_changes, without
 from raftmq.core.records.batch import TIMESTAMP_MAX_MS
 from raftmq.core.records.header_signatures import HeaderSigner
-from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
+from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, NotReady, PreconditionFailed
 
 if TYPE_CHECKING:
     from raftmq.core.metadata.image import MetadataImage
@@ -74,6 +77,13 @@ class ClusterSecretSet:
 
 
 @frozen
+class SessionKeySet:
+    """Sessions are now signed with the key that has this fingerprint. See ``node.controller.session_keys``."""
+
+    fingerprint: bytes
+
+
+@frozen
 class SealsRequired:
     """An event that turns on header signature checks. From then on, the headers that name a new record's sender or a
     dead letter's origin are trusted only if a node has signed them with an HMAC.
@@ -112,7 +122,7 @@ class AccessKeyWithdrawn:
 
 
 KeyEvent = AccessKeyMade | AccessKeyWithdrawn
-UserEvent = UserSet | UserDeleted | ClusterSecretSet | SealsRequired | SessionEnded | KeyEvent
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | SessionKeySet | SealsRequired | SessionEnded | KeyEvent
 
 
 @frozen
@@ -130,6 +140,7 @@ class Users:
     """The access keys, keyed by id."""
     seals_since_ms: int = 0
     """The time from which records need seals, or 0 if they do not."""
+    session_key_fingerprint: bytes = b""
 
     @property
     def seals(self) -> HeaderSigner:
@@ -169,7 +180,7 @@ class Users:
             for verifier in user.verifiers
         ]
         older = sorted(self.by_name.items()), keys, self.newest_version, self.secret, sorted(self.ended.items())
-        return *older, *sorted(self.keys.items()), *([self.seals_since_ms] if self.seals_since_ms else [])
+        return *older, *sorted(self.keys.items()), *filter(None, (self.seals_since_ms, self.session_key_fingerprint))
 
 
 NO_USERS = Users()
@@ -194,6 +205,8 @@ def replay_user(users: Users, event: UserEvent) -> Users:
             return replace(users, keys=without(users.keys, [key_id]))
         case ClusterSecretSet(secret):
             return replace(users, secret=users.secret or secret)
+        case SessionKeySet(fingerprint):
+            return replace(users, session_key_fingerprint=fingerprint)
         case SealsRequired(since_ms):
             return replace(users, seals_since_ms=users.seals_since_ms or since_ms)
         case SessionEnded(name, expires_s, now_s):
@@ -258,11 +271,14 @@ def _set_user_events(
     return [*set_cluster_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
 
 
-def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent]:
-    """Delete a user's password and access keys. Raises NotFound."""
-    if name not in image.users.by_name and not image.users.access_key_ids(name):
+def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent | RulesSet]:
+    """Delete a user's password, access keys and allow rules. A user with only a certificate or a token has only the
+    rules. Raises NotFound.
+    """
+    revoked = [] if name == EVERYONE else revoke_all(image.rules, name)
+    if name not in image.users.by_name and not image.users.access_key_ids(name) and not revoked:
         raise NotFound(f"there is no user {name[:128]!r}", field="name")
-    return [UserDeleted(name)]
+    return [UserDeleted(name), *revoked]
 
 
 def add_access_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
@@ -313,6 +329,13 @@ def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> 
 
 def set_cluster_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
     return [] if image.users.secret else [ClusterSecretSet(secret)]
+
+
+def replace_session_key(image: MetadataImage, lost: bytes, fingerprint: bytes) -> Sequence[UserEvent]:
+    """Replace the key whose fingerprint is `lost`. Raises NotReady if another key has replaced it already."""
+    if image.users.session_key_fingerprint != lost:
+        raise NotReady("the key for signing sessions has just been replaced")
+    return [SessionKeySet(fingerprint)]
 
 
 def require_header_signatures(image: MetadataImage, secret: bytes, now_ms: int) -> Sequence[UserEvent]:

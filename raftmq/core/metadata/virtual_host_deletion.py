@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.common.auth.acl_rules import ANY_NAME, EVERYONE, Rule, Rules, all_rules
+from raftmq.common.auth.acl_rules import ANY_NAME, Rule, Rules, all_rules
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata import virtual_hosts
 from raftmq.core.metadata.acls import RulesSet
@@ -16,7 +16,7 @@ from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 
 
 def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list[Event]:
-    """Delete a virtual host with its policies and ACL rules.
+    """Delete a virtual host with its policies and allow rules.
 
     Raises InvalidArgument, NotFound, or PreconditionFailed if `force` is False and the virtual host has topics, or
     exchanges other than the built-in ones.
@@ -49,23 +49,14 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
 
 
 def _delete_vhost_acl_rules(rules: Rules, vhost: VirtualHost) -> list[RulesSet]:
-    """Delete the rules for the names in a virtual host.
+    """Remove what rules allow for the names in a virtual host.
 
-    A denial stays if it restricts a permission on "*". That permission covers a later virtual host of the same name,
-    and a deletion must not give anyone more access.
+    Denials stay, because a deletion must not give anyone more access. A permission on "*" or a token's role also covers
+    a later virtual host of the same name.
     """
-    listed = all_rules(rules)
-    allowed_everywhere = {(rule.user, rule.resource) for rule in listed if rule.name == ANY_NAME and rule.allow}
-    allowed_to_anyone = {resource for _, resource in allowed_everywhere}
-
-    def is_restricting(rule: Rule) -> bool:
-        if rule.user == EVERYONE:
-            return rule.resource in allowed_to_anyone
-        return any((user, rule.resource) in allowed_everywhere for user in (rule.user, EVERYONE))
-
     changed = tuple(
-        Rule(*rule.key, deny=rule.deny if is_restricting(rule) else 0)
-        for rule in listed
-        if rule.name != ANY_NAME and rule.applies_to_vhost(vhost.prefix)
+        Rule(*rule.key, deny=rule.deny)
+        for rule in all_rules(rules)
+        if rule.allow and rule.name != ANY_NAME and rule.applies_to_vhost(vhost.prefix)
     )
     return [RulesSet(changed)] if changed else []

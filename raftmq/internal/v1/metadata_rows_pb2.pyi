@@ -404,20 +404,24 @@ class MetadataUsersRow(_message.Message):
     NEWEST_VERSION_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     SEALS_SINCE_MS_FIELD_NUMBER: _builtins.int
+    SESSION_KEY_FINGERPRINT_FIELD_NUMBER: _builtins.int
     newest_version: _builtins.int
     secret: _builtins.bytes
     seals_since_ms: _builtins.int
     """The time from which records need seals, in milliseconds since 1970, or 0 if they do not."""
+    session_key_fingerprint: _builtins.bytes
+    """Set since cluster version 17."""
     def __init__(
         self,
         *,
         newest_version: _builtins.int = ...,
         secret: _builtins.bytes = ...,
         seals_since_ms: _builtins.int = ...,
+        session_key_fingerprint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest_version", b"newest_version", "seals_since_ms", b"seals_since_ms", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest_version", b"newest_version", "seals_since_ms", b"seals_since_ms", "secret", b"secret", "session_key_fingerprint", b"session_key_fingerprint"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1063,6 +1063,9 @@ class MetadataEvent(_message.Message):
     ACCESS_KEY_WITHDRAWN_FIELD_NUMBER: _builtins.int
     SEALS_REQUIRED_FIELD_NUMBER: _builtins.int
     SHARE_GROUP_SET_FIELD_NUMBER: _builtins.int
+    ACL_ENFORCEMENT_SET_FIELD_NUMBER: _builtins.int
+    DEFINITIONS_APPLIED_FIELD_NUMBER: _builtins.int
+    SESSION_KEY_SET_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_registered(self) -> Global___NodeRegistered: ...
     @_builtins.property
@@ -1151,6 +1154,12 @@ class MetadataEvent(_message.Message):
     def seals_required(self) -> Global___SealsRequired: ...
     @_builtins.property
     def share_group_set(self) -> Global___ShareGroupSet: ...
+    @_builtins.property
+    def acl_enforcement_set(self) -> Global___AclEnforcementSet: ...
+    @_builtins.property
+    def definitions_applied(self) -> Global___DefinitionsApplied: ...
+    @_builtins.property
+    def session_key_set(self) -> Global___SessionKeySet: ...
     def __init__(
         self,
         *,
@@ -1197,12 +1206,15 @@ class MetadataEvent(_message.Message):
         access_key_withdrawn: Global___AccessKeyWithdrawn | None = ...,
         seals_required: Global___SealsRequired | None = ...,
         share_group_set: Global___ShareGroupSet | None = ...,
+        acl_enforcement_set: Global___AclEnforcementSet | None = ...,
+        definitions_applied: Global___DefinitionsApplied | None = ...,
+        session_key_set: Global___SessionKeySet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "share_group_set", b"share_group_set", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "acl_enforcement_set", b"acl_enforcement_set", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "definitions_applied", b"definitions_applied", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "session_key_set", b"session_key_set", "share_group_set", b"share_group_set", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "share_group_set", b"share_group_set", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_key_made", b"access_key_made", "access_key_withdrawn", b"access_key_withdrawn", "acl_enforcement_set", b"acl_enforcement_set", "assignment_changed", b"assignment_changed", "binding_added", b"binding_added", "binding_removed", b"binding_removed", "client_quota_deleted", b"client_quota_deleted", "client_quota_set", b"client_quota_set", "cluster_secret_set", b"cluster_secret_set", "cluster_version_raised", b"cluster_version_raised", "definitions_applied", b"definitions_applied", "event", b"event", "exchange_declared", b"exchange_declared", "exchange_deleted", b"exchange_deleted", "exchange_relabelled", b"exchange_relabelled", "mirror_source_set", b"mirror_source_set", "move_abandoned", b"move_abandoned", "move_begun", b"move_begun", "node_fenced", b"node_fenced", "node_registered", b"node_registered", "node_unfenced", b"node_unfenced", "operation_cancelled", b"operation_cancelled", "operation_ended", b"operation_ended", "operation_started", b"operation_started", "partitions_added", b"partitions_added", "policy_applied", b"policy_applied", "policy_deleted", b"policy_deleted", "policy_set", b"policy_set", "producer_ids_allocated", b"producer_ids_allocated", "queue_group_deleted", b"queue_group_deleted", "queue_group_overridden", b"queue_group_overridden", "queue_group_set", b"queue_group_set", "rules_set", b"rules_set", "seals_required", b"seals_required", "session_ended", b"session_ended", "session_key_set", b"session_key_set", "share_group_set", b"share_group_set", "topic_altered", b"topic_altered", "topic_created", b"topic_created", "topic_deleted", b"topic_deleted", "topic_demoted", b"topic_demoted", "topic_promoted", b"topic_promoted", "user_deleted", b"user_deleted", "user_set", b"user_set", "virtual_host_altered", b"virtual_host_altered", "virtual_host_created", b"virtual_host_created", "virtual_host_deleted", b"virtual_host_deleted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "topic_promoted", "topic_demoted", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "virtual_host_altered", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required", "share_group_set"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["node_registered", "node_fenced", "node_unfenced", "topic_created", "topic_deleted", "producer_ids_allocated", "cluster_version_raised", "assignment_changed", "operation_started", "move_begun", "move_abandoned", "operation_cancelled", "operation_ended", "topic_altered", "partitions_added", "mirror_source_set", "topic_promoted", "topic_demoted", "queue_group_set", "queue_group_deleted", "exchange_declared", "exchange_deleted", "binding_added", "binding_removed", "exchange_relabelled", "virtual_host_created", "virtual_host_deleted", "virtual_host_altered", "policy_set", "policy_deleted", "policy_applied", "queue_group_overridden", "client_quota_set", "client_quota_deleted", "user_set", "user_deleted", "cluster_secret_set", "session_ended", "rules_set", "access_key_made", "access_key_withdrawn", "seals_required", "share_group_set", "acl_enforcement_set", "definitions_applied", "session_key_set"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1548,6 +1560,104 @@ class ClusterSecretSet(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterSecretSet: _TypeAlias = ClusterSecretSet  # noqa: Y015
+
+@_typing.final
+class SessionKeySet(_message.Message):
+    """The key that signs sessions was replaced. The key itself is in no log, and so in no backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    fingerprint: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        fingerprint: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SessionKeySet: _TypeAlias = SessionKeySet  # noqa: Y015
+
+@_typing.final
+class AclEnforcementSet(_message.Message):
+    """Whether nodes may start without ACLs."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_REQUIRED_FIELD_NUMBER: _builtins.int
+    ENFORCING_FIELD_NUMBER: _builtins.int
+    RELEASED_FIELD_NUMBER: _builtins.int
+    is_required: _builtins.bool
+    @_builtins.property
+    def enforcing(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeBoot]:
+        """The nodes that enforce ACLs, while these are not required yet."""
+
+    @_builtins.property
+    def released(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeBoot]:
+        """The nodes that were running when an administrator ended the requirement."""
+
+    def __init__(
+        self,
+        *,
+        is_required: _builtins.bool = ...,
+        enforcing: _abc.Iterable[Global___NodeBoot] | None = ...,
+        released: _abc.Iterable[Global___NodeBoot] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforcing", b"enforcing", "is_required", b"is_required", "released", b"released"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AclEnforcementSet: _TypeAlias = AclEnforcementSet  # noqa: Y015
+
+@_typing.final
+class NodeBoot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    BOOT_COUNT_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    boot_count: _builtins.int
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        boot_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeBoot: _TypeAlias = NodeBoot  # noqa: Y015
+
+@_typing.final
+class DefinitionsApplied(_message.Message):
+    """The cluster has had these entries of a definitions file, so no start creates them again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        digests: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DefinitionsApplied: _TypeAlias = DefinitionsApplied  # noqa: Y015
 
 @_typing.final
 class SealsRequired(_message.Message):

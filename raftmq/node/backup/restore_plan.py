@@ -16,6 +16,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, PROCESSES
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -73,7 +74,8 @@ def plan(
     `gone` has the topics that the metadata lists but the backup lacks. `backup_ms` and `wall_ms` are when the backup
     began and ended, and `restored_ms` is when the restore began. If that is 0, no producer ids are skipped.
     """
-    disks = _derive_disk_ids(backup_id, restore_id, cluster)
+    requires_acls = image.acl_enforcement.is_required and cluster.permissions is not None
+    disks = _derive_disk_ids(backup_id, restore_id, cluster, requires_acls=requires_acls)
     voters = tuple(disks[node] for node in cluster.initial_voters)
     cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)
     formation = ClusterIdentity(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms, backup_ms)
@@ -85,6 +87,8 @@ def plan(
     _cancel_running_operations(story, wall_ms)
     _replace_nodes(story, cluster, disks, wall_ms)
     _assign_replicas(story, cluster, disks)
+    if image.acl_enforcement != (enforcement := AclEnforcementSet(is_required=requires_acls)):
+        story.add(enforcement)
     if restored_ms:  # This event must be the last: ``first_start`` recognizes it.
         skipped = min(SKIPPED_IDS_MIN + max(0, restored_ms - wall_ms) // 1000 * SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX)
         story.add(events.ProducerIdsAllocated(voters[0].node, story.image.next_producer_id, skipped))
@@ -105,7 +109,9 @@ class _EventLog:
             self.events.append(event)
 
 
-def _derive_disk_ids(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[NodeId, ReplicaId]:
+def _derive_disk_ids(
+    backup_id: str, restore_id: str, cluster: ClusterConfig, *, requires_acls: bool
+) -> dict[NodeId, ReplicaId]:
     """Derive each node's new disk id by hashing the backup id, the restore id and the configuration. Hosts get the same
     ids only if they restore with the same inputs.
     """
@@ -114,7 +120,7 @@ def _derive_disk_ids(backup_id: str, restore_id: str, cluster: ClusterConfig) ->
         [view.node_id, str(view.client_address), str(view.peer_address), view.entry.http_port, view.rack]
         for view in views
     ]
-    text = json.dumps([PLAN, CLUSTER_VERSION, backup_id, restore_id, cluster.seed_digest.hex(), nodes])
+    text = json.dumps([PLAN, CLUSTER_VERSION, backup_id, restore_id, cluster.seed_digest.hex(), nodes, requires_acls])
     disks = {}
     for view in views:
         digest = blake2b(f"{view.node_id} {text}".encode(), digest_size=8).digest()

@@ -21,7 +21,11 @@ from raftmq.common.auth.scram import MECHANISMS, Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.common.protobuf_conversion import from_message
+from raftmq.core.metadata.acl_enforcement import release_enforcement
 from raftmq.core.metadata.acls import add_rules, remove_rules
+from raftmq.core.metadata.events import Event
+from raftmq.core.metadata.feature_gates import REQUIRED_ACLS
+from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import (
     SECRET_BYTES,
     AccessKeyMade,
@@ -88,6 +92,7 @@ class AccessService:
             unary(rpc_methods.ADD_RULES, self.add_rules, target=_route_acl_change),
             unary(rpc_methods.REMOVE_RULES, self.remove_rules, target=_route_acl_change),
             unary(rpc_methods.LIST_RULES, self.list_rules),
+            controller_handler(rpc_methods.DISABLE_ACLS, self.disable_acls),
         ]
 
     # -- logins ------------------------------------------------------------------------------------------------------
@@ -138,10 +143,12 @@ class AccessService:
         )
         if not self._view.image.users.secret:  # no user was ever added
             await self._view.controller.ensure_secret(DECISION_LIMIT_MS)
+        await self._authenticator.ensure_session_key()
         return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)
 
     async def logout(self, request: access_pb2.LogoutRequest, context: CallContext) -> access_pb2.LogoutResponse:
         """End the session of a token. Holding the token is enough, and logging out twice is not an error."""
+        await self._authenticator.ensure_session_key()
         try:
             session = self._authenticator.verify_session(request.token)
         except Unauthenticated:
@@ -263,6 +270,16 @@ class AccessService:
         rules = _parse_acl_rules(request)
         await self._view.decide(lambda image: remove_rules(image, rules), context)
         return rules_pb2.RemoveRulesResponse(header=self._view.controller_header(), rules=self._existing_rules(rules))
+
+    async def disable_acls(
+        self, _request: rules_pb2.DisableAclsRequest, context: CallContext
+    ) -> rules_pb2.DisableAclsResponse:
+        def release(image: MetadataImage) -> Sequence[Event]:
+            is_remembered = image.cluster_version >= REQUIRED_ACLS
+            return release_enforcement(image.acl_enforcement, image.nodes) if is_remembered else []
+
+        await self._view.decide(release, context)
+        return rules_pb2.DisableAclsResponse(header=self._view.controller_header())
 
     def _existing_rules(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
         """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""

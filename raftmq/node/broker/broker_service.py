@@ -345,7 +345,7 @@ class _ProducerPage:
         return kept, end if more else None
 
 
-API_LEVEL = 18
+API_LEVEL = 19
 """The API level of this release. `GetServerInfoResponse.api_level` documents what each level added."""
 
 

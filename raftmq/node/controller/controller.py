@@ -43,6 +43,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.internal.v1 import storage_pb2
+from raftmq.node.controller.applied_definitions import RECORD_DEFINITIONS, handle_record_definitions
 from raftmq.node.controller.cluster_version import Upgrade
 from raftmq.node.controller.metadata_log_truncation import MetadataTruncation
 from raftmq.node.controller.partition_admission import PartitionCapacity
@@ -142,6 +143,7 @@ class Controller:
             ALLOCATE_PRODUCER_IDS.handled_by(self.producer_ids.handle),
             ENSURE_QUEUE_GROUP.handled_by(self.queue_groups.handle),
             SET_SHARE_GROUP.handled_by(partial(handle_set_share_group, self)),
+            RECORD_DEFINITIONS.handled_by(partial(handle_record_definitions, self)),
             IMAGE_VERSION.handled_by(self._handle_image_version),
             ENSURE_SECRET.handled_by(self._handle_ensure_secret),
             *(
@@ -149,6 +151,10 @@ class Controller:
                 for kind, method in CREATE_INTERNAL_TOPIC.items()
             ),
         )
+
+    def add_peer_methods(self, methods: PeerMethods) -> None:
+        """Serve the methods of another component too, so that ``ask_leader`` finds them. Call this before the start."""
+        self.peer_methods = PeerMethods.merge(self.peer_methods, methods)
 
     # -- reads -----------------------------------------------------------------------------------------------------
 

@@ -134,6 +134,7 @@ class Logins:
             identity = await provider.complete_login(attempt, query, authenticator.verify_id_token)
             assert self._node_parts.node_core is not None, "the node is serving"
             await self._node_parts.node_core.controller.ensure_secret(CALL_MS)  # there is none before the first user
+            await authenticator.ensure_session_key()
             caller = identity.caller
             signed_in = authenticator.sign_in_by_openid(caller, attempt.issuer, provider.client.session_ms // 1000)
         if (audit := self._audit_log()) is not None:

@@ -10,4 +10,5 @@ startup             applies the file that the configuration names when a node st
 
 Applying only ever creates. A resource that exists with other settings is reported and left alone, because a shorter
 retention or a lower limit would delete records, and a node with an outdated file would undo an operator's change.
+A start creates each resource only once, because the cluster remembers those that it has had.
 """

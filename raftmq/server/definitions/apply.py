@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from enum import Enum
 from typing import Any, Protocol
 
@@ -19,7 +19,9 @@ from raftmq.server.definitions.resource_loader import (
     acl_identities,
     binding_identity,
     exchange_settings,
+    identity_digest,
     policy_settings,
+    with_only_acls,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
@@ -40,6 +42,8 @@ class ResourceState(Enum):
     CREATED = "created"
     DIFFERENT = "different"
     FAILED = "failed"
+    DELETED = "deleted"
+    """The resource is missing, and stays so because the cluster has had it before."""
 
 
 @frozen
@@ -48,17 +52,32 @@ class Result:
     state: ResourceState
     detail: str = ""
     """The differences, or the reason for the failure."""
+    is_blocked: bool = False
+    """Whether the resource is DIFFERENT because a conflict keeps it from being created."""
+
+    @property
+    def exists(self) -> bool:
+        return (
+            self.state not in (ResourceState.MISSING, ResourceState.FAILED, ResourceState.DELETED)
+            and not self.is_blocked
+        )
 
 
 async def apply_resources(
-    call: Call, resources: Sequence[Resource], cluster_version: int, *, dry_run: bool = False
+    call: Call,
+    resources: Sequence[Resource],
+    cluster_version: int,
+    *,
+    dry_run: bool = False,
+    applied: Container[str] = (),
 ) -> list[Result]:
     """Create the missing resources, and return a result for each resource.
 
     One failure does not stop the others, except that a policy is not created without those that precede it in its
     virtual host. They have a higher priority, and may exempt queues from its limits.
 
-    Raises RaftmqError if the cluster's resources cannot be listed.
+    `applied` has the digests of the identities that must not be created again. Raises RaftmqError if the cluster's
+    resources cannot be listed.
     """
     inventory = await _list_existing_resources(call, resources)
     results = []
@@ -67,10 +86,13 @@ async def apply_resources(
     for resource in resources:
         result = _compare_with_existing(resource, inventory)
         kind, name, *_ = resource.identity
+        if result.state is ResourceState.MISSING and applied:
+            result = _without_deleted_parts(resource, inventory, applied)
+            resource = result.resource
         if result.state is ResourceState.MISSING and kind == "policy" and (first := missing_policies.get(name)):
-            result = Result(resource, first.state, f"{first.resource.title} must be created first")
+            result = Result(resource, first.state, f"{first.resource.title} must be created first", is_blocked=True)
         elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
-            result = Result(resource, ResourceState.DIFFERENT, conflict)
+            result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
         elif result.state is ResourceState.MISSING and not dry_run:
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
@@ -88,6 +110,16 @@ async def apply_resources(
     return results
 
 
+def _without_deleted_parts(resource: Resource, inventory: Inventory, applied: Container[str]) -> Result:
+    """Return what is left to create of a missing resource. An entry of ACLs may have gained an operation, which must
+    not bring back those that were revoked."""
+    missing = [part for part in resource.parts if part not in inventory]
+    new = [part for part in missing if identity_digest(part) not in applied]
+    if not new:
+        return Result(resource, ResourceState.DELETED)
+    return Result(resource if new == missing else with_only_acls(resource, new), ResourceState.MISSING)
+
+
 async def _create_resource(call: Call, resource: Resource, cluster_version: int) -> Result:
     try:
         try:
@@ -102,11 +134,9 @@ async def _create_resource(call: Call, resource: Resource, cluster_version: int)
 
 
 def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
-    kind, *parts = resource.identity
-    if kind == "acls":
-        return Result(
-            resource, ResourceState.UNCHANGED if all(part in inventory for part in parts) else ResourceState.MISSING
-        )
+    if resource.identity[0] == "acls":
+        is_whole = all(part in inventory for part in resource.parts)
+        return Result(resource, ResourceState.UNCHANGED if is_whole else ResourceState.MISSING)
     if (present := inventory.get(resource.identity)) is None:
         return Result(resource, ResourceState.MISSING)
     differences = [

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import asdict, field
+import json
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, field, replace
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
+from hashlib import blake2b
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
+from raftmq.common.auth.acl_rules import Operation, Rule, operation_names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import AnyMethod
@@ -54,6 +56,17 @@ class Resource:
     """The settings that the file states. Only these are compared with an existing resource."""
     conflict: Callable[[Collection[Identity]], str] | None = None
     """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
+
+    @property
+    def parts(self) -> Sequence[Identity]:
+        """The identities of what can be deleted separately: each operation of ACLs, or else the whole resource."""
+        kind, *parts = self.identity
+        return cast("list[Identity]", parts) if kind == "acls" else [self.identity]
+
+
+def identity_digest(identity: Identity) -> str:
+    """Return the digest by which the cluster remembers a resource. Clusters store it, so it must never change."""
+    return blake2b(json.dumps(identity, default=bytes.hex).encode(), digest_size=16).hexdigest()
 
 
 def load_resources(file: Path) -> list[Resource]:
@@ -155,6 +168,21 @@ def acl_identities(rule: Rule) -> Iterator[Identity]:
     """
     for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
         yield from (("acl", rule.key, effect, operation) for operation in operation_names(operations))
+
+
+def with_only_acls(resource: Resource, parts: Collection[Identity]) -> Resource:
+    """Return a resource of ACLs that adds only the operations in `parts`."""
+    wanted = frozenset(parts)
+
+    def kept(rule: Rule, effect: str) -> int:
+        return sum(bit for bit in Operation if ("acl", rule.key, effect, *operation_names(bit)) in wanted)
+
+    def build_request(cluster_version: int) -> rules_pb2.AddRulesRequest:
+        rules = (rule_from_proto(message, "acl") for message in resource.request(cluster_version).rules)
+        narrowed = (replace(rule, allow=kept(rule, "allow"), deny=kept(rule, "deny")) for rule in rules)
+        return rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule) for rule in narrowed if rule.allow | rule.deny])
+
+    return replace(resource, identity=("acls", *parts), request=build_request)
 
 
 def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:

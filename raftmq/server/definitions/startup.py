@@ -9,12 +9,15 @@ from functools import partial
 import structlog
 
 from raftmq.common.auth.principals import NODE
+from raftmq.core.metadata.feature_gates import APPLIED_DEFINITIONS
 from raftmq.errors import RaftmqError
+from raftmq.node.controller.applied_definitions import remember_definitions
+from raftmq.node.controller.controller import Controller
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext
-from raftmq.server.definitions.apply import ResourceState, apply_resources
-from raftmq.server.definitions.resource_loader import Resource
+from raftmq.server.definitions.apply import ResourceState, Result, apply_resources
+from raftmq.server.definitions.resource_loader import Resource, identity_digest
 
 PAUSE_FIRST_S = 0.25
 PAUSE_MAX_S = 60.0
@@ -26,7 +29,7 @@ _log = structlog.get_logger(__name__)
 
 
 async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Sequence[Resource]) -> None:
-    """Create the missing resources with the node's permissions, and retry those that fail until all exist.
+    """Create the resources that the cluster has never had, with the node's permissions, and retry those that fail.
 
     The node first catches up with the controller. With older metadata it could miss a queue group, and replace the
     settings that an operator has given it.
@@ -34,31 +37,56 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
     context = ClientContext(node_core.dispatcher, counts, caller=NODE)
     context.has_quota = False
     controller = node_core.controller
+    unrecorded: list[str] = []
     pause_s = PAUSE_FIRST_S
     while True:
         while not (controller.is_current() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
             await asyncio.sleep(PAUSE_FIRST_S)
         try:
+            image = controller.image
             results = await apply_resources(
-                partial(context.call, retry=True), resources, controller.image.cluster_version
+                partial(context.call, retry=True), resources, image.cluster_version, applied=image.applied_definitions
             )
+            _log_results(results)
+            unrecorded += [
+                identity_digest(part) for result in results if result.exists for part in result.resource.parts
+            ]
+            failed = [result for result in results if result.state is ResourceState.FAILED]
+            resources = [result.resource for result in failed]
+            if controller.image.cluster_version >= APPLIED_DEFINITIONS:
+                await remember_definitions(controller, unrecorded, CATCH_UP_MS)
+                unrecorded.clear()
         except Exception as error:  # noqa: BLE001  this task is never awaited, so every error must reach the log
             failure = str(error) if isinstance(error, RaftmqError) else repr(error)
         else:
-            for result in results:
-                if result.state is ResourceState.CREATED:
-                    _log.info("definition created", resource=result.resource.title)
-                elif result.state is ResourceState.DIFFERENT:
-                    _log.warning("definition differs", resource=result.resource.title, differences=result.detail)
-            failed = [result for result in results if result.state is ResourceState.FAILED]
             if not failed:
-                _log.info("definitions applied")
-                return
-            resources, failure = (
-                [result.resource for result in failed],
-                f"{failed[0].resource.title}: {failed[0].detail}",
-            )
+                break
+            failure = f"{failed[0].resource.title}: {failed[0].detail}"
         if pause_s >= PAUSE_QUIET_S:
             _log.warning("definitions cannot be applied", remaining=len(resources), reason=failure)
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, PAUSE_MAX_S)
+    _log.info("definitions applied")
+    await _remember_after_upgrade(controller, unrecorded)
+
+
+def _log_results(results: Sequence[Result]) -> None:
+    for result in results:
+        if result.state is ResourceState.CREATED:
+            _log.info("definition created", resource=result.resource.title)
+        elif result.state is ResourceState.DELETED:
+            _log.info("definition stays deleted", resource=result.resource.title)
+        elif result.state is ResourceState.DIFFERENT:
+            _log.warning("definition differs", resource=result.resource.title, differences=result.detail)
+
+
+async def _remember_after_upgrade(controller: Controller, digests: Sequence[str]) -> None:
+    """Record resources once the cluster version allows that, including those that are deleted in the meantime."""
+    while digests:
+        while controller.image.cluster_version < APPLIED_DEFINITIONS:
+            await controller.change()
+        try:
+            await remember_definitions(controller, digests, CATCH_UP_MS)
+            return
+        except RaftmqError:
+            await asyncio.sleep(PAUSE_FIRST_S)

@@ -103,13 +103,15 @@ class MonitoringEndpoints:
         """
         permissions = self._node_parts.config.cluster.permissions
         caller = caller_from_certificate(request)
+        node_core = self._node_parts.node_core
         if permissions is None:
+            if node_core is not None and node_core.acl_enforcement.is_locked:
+                return PermissionDenied("the cluster enforces ACLs, but this node has no 'permissions' section")
             if caller is not ANONYMOUS or not request.secure:
                 return None
             return PermissionDenied("this page requires a client certificate that the cluster accepts")
         if caller.name in permissions.administrators or presents_node_certificate(request, self._node_parts):
             return None
-        node_core = self._node_parts.node_core
         try:
             caller = await authenticate_request(request, self._node_parts)
             assert node_core is not None

@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import BootCount, GroupId, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet, NodeBoot
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_definitions import DefinitionsApplied
 from raftmq.core.metadata.events import (
     _CLASSES,
     VERSION,
@@ -53,6 +55,7 @@ from raftmq.core.metadata.users import (
     ClusterSecretSet,
     SealsRequired,
     SessionEnded,
+    SessionKeySet,
     UserDeleted,
     UserSet,
 )
@@ -198,6 +201,9 @@ TWO = ReplicaId(NodeId(2), StoreId(8))
         (UserDeleted("u"), "0a069a03030a0175"),
         (ClusterSecretSet(b"s"), "0a06a203030a0173"),
         (SealsRequired(5), "0a05d203020805"),
+        (AclEnforcementSet(True, (NodeBoot(1, 2),), (NodeBoot(3, 4),)), "0a1182060e08011204080110021a0408031004"),
+        (DefinitionsApplied(("a",)), "0a068a06030a0161"),
+        (SessionKeySet(b"f"), "0a069206030a0166"),
         (AccessKeyMade("k", "u", "s", 1), "0a0ec2030b0a016b1201751a01732001"),
         (AccessKeyWithdrawn("k"), "0a06ca03030a016b"),
         (ExchangeRelabelled("e", "l"), "0a09c201060a016512016c"),

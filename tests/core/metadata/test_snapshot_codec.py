@@ -14,6 +14,8 @@ import pytest
 from raftmq.common.auth.acl_rules import Resource, allowed_operations
 from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.core.metadata import events, immutable_maps
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
+from raftmq.core.metadata.applied_definitions import DefinitionsApplied
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import (
     Binding,
@@ -30,6 +32,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.snapshot_codec import Table
 from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.metadata.users import SessionKeySet
 from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
@@ -160,12 +163,14 @@ def test_metadata_snapshot_encoding_matches_golden_checksums() -> None:
     node = Node()
     digest = blake2b(digest_size=8)
     share_groups = [event for event in HISTORY if isinstance(event, ShareGroupSet)]  # since cluster version 15
-    earlier = [event for event in HISTORY if event not in share_groups]
+    access = [event for event in HISTORY if isinstance(event, SessionKeySet | AclEnforcementSet | DefinitionsApplied)]
+    earlier = [event for event in HISTORY if event not in share_groups + access]
     *share_groups, idle = share_groups  # since cluster version 16
     for history, expected in (
         (earlier, "f9a0e9dcad93e8a1"),
         (share_groups, "150952169d26371d"),
         ([idle], "08aa697e586d6a34"),
+        (access, "bb3faecd81259785"),  # since cluster version 17
     ):
         for event in history:
             node.apply(event)

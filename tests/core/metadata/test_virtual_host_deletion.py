@@ -26,13 +26,14 @@ def rules_after_deletion(rules: set[Rule], version: int = VIRTUAL_HOST_ACLS) -> 
     return set(all_rules(replayed(image, delete_virtual_host(image, "live", force=False)).rules))
 
 
-def test_deleting_a_virtual_host_deletes_only_its_acl_rules() -> None:
+def test_deleting_a_virtual_host_deletes_only_its_allow_rules() -> None:
     others = {
         *(Rule("ann", Resource.TOPIC, name, READ) for name in ("live", "live*", "live2~*", "~*")),
         Rule("ann", Resource.GROUP, "live~billing", READ),
         Rule("bob", Resource.TOPIC, "*", READ),
     }
-    assert rules_after_deletion(OF_TENANT | others) == others
+    denials = {rule for rule in OF_TENANT if rule.deny}  # they also restrict roles from tokens, which are no rules
+    assert rules_after_deletion(OF_TENANT | others) == others | denials
 
 
 def test_virtual_host_deletion_keeps_its_deny_acls_if_a_wildcard_acl_would_otherwise_allow_access() -> None:

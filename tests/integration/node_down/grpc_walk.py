@@ -231,6 +231,7 @@ async def _access(call: Caller) -> None:
     await call("Access.AddRules", rules=rules)
     await call("Access.ListRules")
     await call("Access.RemoveRules", rules=rules)
+    await call("Access.DisableAcls")
     await call("Access.ListUsers")
     await call("Access.WhoAmI")
     login = call.stream("Access.Login")

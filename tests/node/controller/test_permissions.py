@@ -11,6 +11,8 @@ from raftmq.common.auth.audit import AuditEvent, client_address
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.ids import NodeId
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
+from raftmq.core.metadata.feature_gates import REQUIRED_ACLS
 from raftmq.errors import NotReady, PermissionDenied, Unauthenticated
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
@@ -85,3 +87,25 @@ def test_restarted_node_does_not_authorize_until_its_metadata_is_current(cluster
     cluster.settle()
     cluster.until(lambda: cluster.at(other).was_current())
     assert [*cluster.node_core(other).lookup.require_acl_rules()] == ["billing"]
+
+
+def test_node_without_permissions_rejects_calls_until_it_knows_whether_acls_are_required() -> None:
+    with formed(Nodes()) as cluster:
+        leader = cluster.leader()
+        cluster.until(lambda: cluster.image(leader).cluster_version >= REQUIRED_ACLS)
+        for node in cluster.up():
+            cluster.at(node).catch_up = _never_catches_up
+        cluster.do(leader, cluster.at(leader).decide(lambda _: [AclEnforcementSet(is_required=True)], 5_000))
+        cluster.pass_time(0.1)
+        dispatcher = cluster.node_core(leader).dispatcher
+        call = ("/raftmq.v1.Admin/ListTopics", b"", 5_000, Caller.user("billing"))
+        with pytest.raises(NotReady, match="has no 'permissions' section"):
+            cluster.do(leader, dispatcher.serve(*call))
+
+        cluster.do(leader, cluster.at(leader).decide(lambda _: [AclEnforcementSet()], 5_000))
+        cluster.until(lambda: dispatcher.is_admitted(Caller.user("billing")))
+        cluster.do(leader, dispatcher.serve(*call))
+
+
+async def _never_catches_up(_timeout_ms: int) -> bool:
+    return False

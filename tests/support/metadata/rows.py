@@ -8,7 +8,9 @@ from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import GroupId, NodeId, ProducerId
 from raftmq.core.metadata import events
+from raftmq.core.metadata.acl_enforcement import AclEnforcementSet, NodeBoot
 from raftmq.core.metadata.acls import RulesSet
+from raftmq.core.metadata.applied_definitions import DefinitionsApplied
 from raftmq.core.metadata.applied_policy import AppliedPolicy, PolicyApplied
 from raftmq.core.metadata.events import Event, OperationKind
 from raftmq.core.metadata.exchanges import (
@@ -32,6 +34,7 @@ from raftmq.core.metadata.users import (
     ClusterSecretSet,
     SealsRequired,
     SessionEnded,
+    SessionKeySet,
     UserDeleted,
     UserSet,
 )
@@ -98,6 +101,9 @@ HISTORY: list[Event] = [
     ClientQuotaDeleted("app"),
     ClusterSecretSet(b"secret"),
     SealsRequired(7),
+    SessionKeySet(b"fingerprint"),
+    AclEnforcementSet(True, (NodeBoot(1, 2),), (NodeBoot(3, 4),)),
+    DefinitionsApplied(("first", "second")),
     UserSet("ada", 1, (Verifier("M", b"salt", 3, b"stored", b"server"),)),
     UserSet("bob", 2, ()),
     AccessKeyMade("k1", "ada", "seed", 8),

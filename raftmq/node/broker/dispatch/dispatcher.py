@@ -324,6 +324,10 @@ class CallDispatcher:
         self._admission = admission
         self.authorizer = admission.authorizer
 
+    def set_locked(self, is_locked: bool) -> None:
+        """See ``Admission.set_locked``."""
+        self._admission.set_locked(is_locked)
+
     @property
     def cluster_version(self) -> int:
         """The cluster version in this node's metadata."""

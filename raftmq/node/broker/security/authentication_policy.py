@@ -16,7 +16,7 @@ from typing import Any
 
 from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.rpc import AnyRpc
-from raftmq.errors import Unauthenticated
+from raftmq.errors import NotReady, Unauthenticated
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authorizer import Authorizer
 
@@ -40,9 +40,18 @@ class Admission:
         """The check to run on each call, or None if everything is allowed."""
         if authorizer is not None:
             self.check = authorizer.check
+        self._usual_check = self.check
+        self._is_locked = False
+
+    def set_locked(self, is_locked: bool) -> None:
+        """Reject all clients while the cluster requires ACLs that this node cannot enforce."""
+        self._is_locked = is_locked
+        self.check = _reject_clients if is_locked else self._usual_check
 
     def is_admitted(self, caller: Caller) -> bool:
         """Return whether `caller` may call methods other than login."""
+        if self._is_locked:
+            return caller.kind is CallerKind.NODE
         if self.authorizer is not None:
             return caller.kind in (CallerKind.USER, CallerKind.NODE)
         return not self._requires_authentication or caller.kind is not CallerKind.ANONYMOUS
@@ -63,3 +72,8 @@ class Admission:
             raise Unauthenticated("this cluster requires a trusted client certificate")
         if self._acl_dry_run is not None:
             self._acl_dry_run.record_missing_permissions(method, request, caller)
+
+
+def _reject_clients(_method: AnyRpc, _request: Any, caller: Caller) -> None:
+    if caller.kind is not CallerKind.NODE:
+        raise NotReady("the cluster enforces ACLs, but the configuration of this node has no 'permissions' section")

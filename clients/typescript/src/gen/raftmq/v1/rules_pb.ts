@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file raftmq/v1/rules.proto.
  */
 export const file_raftmq_v1_rules: GenFile = /*@__PURE__*/
-  fileDesc("ChVyYWZ0bXEvdjEvcnVsZXMucHJvdG8SCXJhZnRtcS52MSKoAQoKQWNjZXNzUnVsZRIMCgR1c2VyGAEgASgJEikKCHJlc291cmNlGAIgASgOMhcucmFmdG1xLnYxLlJlc291cmNlS2luZBIMCgRuYW1lGAMgASgJEikKBWFsbG93GAQgAygOMhoucmFmdG1xLnYxLkFjY2Vzc09wZXJhdGlvbhIoCgRkZW55GAUgAygOMhoucmFmdG1xLnYxLkFjY2Vzc09wZXJhdGlvbiI3Cg9BZGRSdWxlc1JlcXVlc3QSJAoFcnVsZXMYASADKAsyFS5yYWZ0bXEudjEuQWNjZXNzUnVsZSJjChBBZGRSdWxlc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIkCgVydWxlcxgCIAMoCzIVLnJhZnRtcS52MS5BY2Nlc3NSdWxlIjoKElJlbW92ZVJ1bGVzUmVxdWVzdBIkCgVydWxlcxgBIAMoCzIVLnJhZnRtcS52MS5BY2Nlc3NSdWxlImYKE1JlbW92ZVJ1bGVzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEiQKBXJ1bGVzGAIgAygLMhUucmFmdG1xLnYxLkFjY2Vzc1J1bGUiOgoQTGlzdFJ1bGVzUmVxdWVzdBIMCgR1c2VyGAEgASgJEhgKEGluY2x1ZGVfYmluZGluZ3MYRiABKAgikgEKEUxpc3RSdWxlc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIkCgVydWxlcxgCIAMoCzIVLnJhZnRtcS52MS5BY2Nlc3NSdWxlEhQKDGFyZV9lbmZvcmNlZBgDIAEoCBIWCg5hZG1pbmlzdHJhdG9ycxgEIAMoCSqxAQoMUmVzb3VyY2VLaW5kEh0KGVJFU09VUkNFX0tJTkRfVU5TUEVDSUZJRUQQABIXChNSRVNPVVJDRV9LSU5EX1RPUElDEAESFwoTUkVTT1VSQ0VfS0lORF9HUk9VUBACEhoKFlJFU09VUkNFX0tJTkRfRVhDSEFOR0UQAxIZChVSRVNPVVJDRV9LSU5EX0NMVVNURVIQBBIZChVSRVNPVVJDRV9LSU5EX0JJTkRJTkcQRirfAQoPQWNjZXNzT3BlcmF0aW9uEiAKHEFDQ0VTU19PUEVSQVRJT05fVU5TUEVDSUZJRUQQABIZChVBQ0NFU1NfT1BFUkFUSU9OX1JFQUQQARIaChZBQ0NFU1NfT1BFUkFUSU9OX1dSSVRFEAISGwoXQUNDRVNTX09QRVJBVElPTl9DUkVBVEUQAxIaChZBQ0NFU1NfT1BFUkFUSU9OX0FMVEVSEAQSGwoXQUNDRVNTX09QRVJBVElPTl9ERUxFVEUQBRIdChlBQ0NFU1NfT1BFUkFUSU9OX0RFU0NSSUJFEAZiBnByb3RvMw", [file_raftmq_v1_types]);
+  fileDesc("ChVyYWZ0bXEvdjEvcnVsZXMucHJvdG8SCXJhZnRtcS52MSKoAQoKQWNjZXNzUnVsZRIMCgR1c2VyGAEgASgJEikKCHJlc291cmNlGAIgASgOMhcucmFmdG1xLnYxLlJlc291cmNlS2luZBIMCgRuYW1lGAMgASgJEikKBWFsbG93GAQgAygOMhoucmFmdG1xLnYxLkFjY2Vzc09wZXJhdGlvbhIoCgRkZW55GAUgAygOMhoucmFmdG1xLnYxLkFjY2Vzc09wZXJhdGlvbiI3Cg9BZGRSdWxlc1JlcXVlc3QSJAoFcnVsZXMYASADKAsyFS5yYWZ0bXEudjEuQWNjZXNzUnVsZSJjChBBZGRSdWxlc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIkCgVydWxlcxgCIAMoCzIVLnJhZnRtcS52MS5BY2Nlc3NSdWxlIjoKElJlbW92ZVJ1bGVzUmVxdWVzdBIkCgVydWxlcxgBIAMoCzIVLnJhZnRtcS52MS5BY2Nlc3NSdWxlImYKE1JlbW92ZVJ1bGVzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEiQKBXJ1bGVzGAIgAygLMhUucmFmdG1xLnYxLkFjY2Vzc1J1bGUiFAoSRGlzYWJsZUFjbHNSZXF1ZXN0IkAKE0Rpc2FibGVBY2xzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyIjoKEExpc3RSdWxlc1JlcXVlc3QSDAoEdXNlchgBIAEoCRIYChBpbmNsdWRlX2JpbmRpbmdzGEYgASgIIpIBChFMaXN0UnVsZXNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJAoFcnVsZXMYAiADKAsyFS5yYWZ0bXEudjEuQWNjZXNzUnVsZRIUCgxhcmVfZW5mb3JjZWQYAyABKAgSFgoOYWRtaW5pc3RyYXRvcnMYBCADKAkqsQEKDFJlc291cmNlS2luZBIdChlSRVNPVVJDRV9LSU5EX1VOU1BFQ0lGSUVEEAASFwoTUkVTT1VSQ0VfS0lORF9UT1BJQxABEhcKE1JFU09VUkNFX0tJTkRfR1JPVVAQAhIaChZSRVNPVVJDRV9LSU5EX0VYQ0hBTkdFEAMSGQoVUkVTT1VSQ0VfS0lORF9DTFVTVEVSEAQSGQoVUkVTT1VSQ0VfS0lORF9CSU5ESU5HEEYq3wEKD0FjY2Vzc09wZXJhdGlvbhIgChxBQ0NFU1NfT1BFUkFUSU9OX1VOU1BFQ0lGSUVEEAASGQoVQUNDRVNTX09QRVJBVElPTl9SRUFEEAESGgoWQUNDRVNTX09QRVJBVElPTl9XUklURRACEhsKF0FDQ0VTU19PUEVSQVRJT05fQ1JFQVRFEAMSGgoWQUNDRVNTX09QRVJBVElPTl9BTFRFUhAEEhsKF0FDQ0VTU19PUEVSQVRJT05fREVMRVRFEAUSHQoZQUNDRVNTX09QRVJBVElPTl9ERVNDUklCRRAGYgZwcm90bzM", [file_raftmq_v1_types]);
 
 /**
  * An ACL rule. Rules are enforced if cluster.yml has `permissions`, and are managed through
@@ -149,6 +149,36 @@ export const RemoveRulesResponseSchema: GenMessage<RemoveRulesResponse> = /*@__P
   messageDesc(file_raftmq_v1_rules, 4);
 
 /**
+ * @generated from message raftmq.v1.DisableAclsRequest
+ */
+export type DisableAclsRequest = Message<"raftmq.v1.DisableAclsRequest"> & {
+};
+
+/**
+ * Describes the message raftmq.v1.DisableAclsRequest.
+ * Use `create(DisableAclsRequestSchema)` to create a new message.
+ */
+export const DisableAclsRequestSchema: GenMessage<DisableAclsRequest> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_rules, 5);
+
+/**
+ * @generated from message raftmq.v1.DisableAclsResponse
+ */
+export type DisableAclsResponse = Message<"raftmq.v1.DisableAclsResponse"> & {
+  /**
+   * @generated from field: raftmq.v1.ResponseHeader header = 1;
+   */
+  header?: ResponseHeader | undefined;
+};
+
+/**
+ * Describes the message raftmq.v1.DisableAclsResponse.
+ * Use `create(DisableAclsResponseSchema)` to create a new message.
+ */
+export const DisableAclsResponseSchema: GenMessage<DisableAclsResponse> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_rules, 6);
+
+/**
  * @generated from message raftmq.v1.ListRulesRequest
  */
 export type ListRulesRequest = Message<"raftmq.v1.ListRulesRequest"> & {
@@ -172,7 +202,7 @@ export type ListRulesRequest = Message<"raftmq.v1.ListRulesRequest"> & {
  * Use `create(ListRulesRequestSchema)` to create a new message.
  */
 export const ListRulesRequestSchema: GenMessage<ListRulesRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_rules, 5);
+  messageDesc(file_raftmq_v1_rules, 7);
 
 /**
  * @generated from message raftmq.v1.ListRulesResponse
@@ -210,7 +240,7 @@ export type ListRulesResponse = Message<"raftmq.v1.ListRulesResponse"> & {
  * Use `create(ListRulesResponseSchema)` to create a new message.
  */
 export const ListRulesResponseSchema: GenMessage<ListRulesResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_rules, 6);
+  messageDesc(file_raftmq_v1_rules, 8);
 
 /**
  * @generated from enum raftmq.v1.ResourceKind

@@ -71,23 +71,27 @@ export function Acls() {
 }
 
 function Rule({ rule }: { rule: AccessRule }) {
-  const prepare = async (): Promise<Action> => ({
-    summary: `This ACL of ${userOf(rule)} will be removed: ${permissionsOf(rule)}.`,
-    details: ["Streams and long polls that are no longer allowed will end."],
+  // Permissions and denials are removed separately, so that taking access away never grants any.
+  const remove = (part: AccessRule, effect: string) => async (): Promise<Action> => ({
+    summary: `This ACL of ${userOf(rule)} will be removed: ${permissionsOf(part)}.`,
+    details: [effect],
     losesData: false,
     command: "",
     run: async () => {
-      await call("Access.RemoveRules", { rules: [rule] });
+      await call("Access.RemoveRules", { rules: [part] });
       return "Removed the ACL.";
     },
   });
+  const revoke = remove({ ...rule, deny: [] }, "Streams and long polls that are no longer allowed will end.");
+  const lift = remove({ ...rule, allow: [] }, "Other ACLs may then allow these operations.");
   return (
     <li className="actions">
       <div className="what">
         <b>{userOf(rule)}</b>
         <p>{permissionsOf(rule)}</p>
       </div>
-      <ConfirmButton name="Remove" className="quiet" about={rule} prepare={prepare} />
+      {rule.allow.length > 0 && <ConfirmButton name="Remove" className="quiet" about={rule} prepare={revoke} />}
+      {rule.deny.length > 0 && <ConfirmButton name="Remove denial" className="quiet" about={rule} prepare={lift} />}
     </li>
   );
 }

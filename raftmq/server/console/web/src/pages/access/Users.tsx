@@ -143,8 +143,8 @@ function PasswordForm({ existing }: { existing?: string }) {
 
 function DeleteUser({ name, done }: { name: string; done: () => void }) {
   const prepare = async (): Promise<Action> => ({
-    summary: `User ${name} will be deleted, with their sessions and access keys.`,
-    details: ["The user's ACLs are kept, and would apply to a new user or a certificate with the same name."],
+    summary: `User ${name} will be deleted, with their sessions, access keys and allow rules.`,
+    details: ["Deny rules are kept, because a certificate or a token can have the same name."],
     losesData: true,
     command: raftmq("user delete", name),
     run: async () => {
