@@ -97,20 +97,20 @@ async def test_start_time_without_a_time_zone_is_rejected(cluster: Cluster, clie
     assert caught.value.field == "appended_at"
 
 
-async def test_decompression_error_is_raised_after_the_earlier_records(cluster: Cluster, client: Client) -> None:
+async def test_malformed_batch_is_skipped_and_reported(
+    cluster: Cluster, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     (partition,) = cluster.create("t")
-    values = fill(partition, 3)[:6]
-    bomb = make_batch([types_pb2.Record(value=bytes(10_000))], codec=types_pb2.CODEC_ZSTD)
+    values = fill(partition, 4)
+    bomb = make_batch([types_pb2.Record(value=bytes(10_000))] * 3, codec=types_pb2.CODEC_ZSTD)
     bomb.records = bomb.records[:-4] + bytes(4)
     bomb.header.crc32c = crc32c(bomb.records)
     edit_batch(
         cluster, 6, lambda batch: batch.MergeFrom(types_pb2.StoredBatch(header=bomb.header, records=bomb.records))
     )
     async with client.consumer("t", start="earliest") as consumer:
-        assert await take(consumer, 6) == values
-        with pytest.raises(errors.CorruptBatch, match="CODEC_ZSTD"):
-            await anext(consumer)
-        assert consumer.position(0) == 6
+        assert await take(consumer, 9) == values[:6] + values[9:]
+    assert "t/0: skipping the malformed records at offsets 6 to 8" in caplog.text
 
 
 async def test_consumer_interleaves_partitions_and_keeps_each_in_order(cluster: Cluster, client: Client) -> None:

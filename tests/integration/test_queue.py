@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-import lz4.frame
 import pytest
 from grpc import aio
 
@@ -400,20 +399,17 @@ async def _true(value: bool) -> bool:
     return value
 
 
-async def test_undecodable_records_are_dead_lettered_and_do_not_block_the_queue(
+async def test_record_with_fields_beyond_the_limits_does_not_block_the_queue(
     client: Client, cluster: LocalCluster
 ) -> None:
-    """The records of a batch are not validated until a queue decodes them."""
+    """The fields of a batch's records are not compared with their limits when it is appended."""
     wild = types_pb2.Record(value=b"wild", priority=200, deliver_at_ms=-1, expires_at_ms=-(2**63))
     raw = types_pb2.RecordSet(records=[wild]).SerializeToString()
     header = types_pb2.BatchHeader(count=1, raw_size=len(raw))
-    noise = lz4.frame.compress(b"\xff" * len(raw), store_size=True)
-    broken = types_pb2.BatchHeader(count=3, raw_size=len(raw), codec=types_pb2.CODEC_LZ4)
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
-        stub = broker_pb2_grpc.BrokerStub(channel)
-        for head, payload in ((header, raw), (broken, noise)):
-            batch = types_pb2.RecordBatch(header=head, records=payload)
-            await stub.Produce(broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=batch), timeout=60)
+        batch = types_pb2.RecordBatch(header=header, records=raw)
+        request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=batch)
+        await broker_pb2_grpc.BrokerStub(channel).Produce(request, timeout=60)
     async with client.producer(TOPIC) as producer:
         await producer.send(b"tame", partition=0)
     async with client.queue(TOPIC, "brave") as worker:
@@ -423,12 +419,6 @@ async def test_undecodable_records_are_dead_lettered_and_do_not_block_the_queue(
             assert message is not None
             await message.ack()
             taken.add(message.value)
-
-    async def parked() -> bool:
-        _, counts = await client.queues.describe_group(TOPIC, "brave")
-        return sum(count.parked for count in counts) == 3
-
-    await until(parked)
 
 
 async def test_long_polls_fail_with_not_found_when_their_group_or_topic_is_deleted(

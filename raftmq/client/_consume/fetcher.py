@@ -18,8 +18,9 @@ from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read, retry_while_throttled
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
 from raftmq.common import rpc_methods
-from raftmq.core.records.batch import FLAG_CONTROL
-from raftmq.core.records.column_decoder import decode_columns
+from raftmq.core.records.batch import FLAG_CONTROL, FLAG_SPARSE
+from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece, decode_large_batch
+from raftmq.core.records.column_decoder import columns_of
 from raftmq.core.records.log_entry import crc32c
 from raftmq.errors import (
     CorruptBatch,
@@ -89,7 +90,7 @@ class FetchedBatch:
     """One or more consecutive records. The iterator can be used only once."""
     count: int
     size: int
-    """The size of the stored batch in bytes."""
+    """The size in bytes of the stored batch, or of the decoded piece of a very large one."""
     next_offset: int
     """This field and the next mean the same as in `ConsumedBatch`."""
     high_watermark: int
@@ -198,18 +199,21 @@ class PartitionFetcher:
     async def _run(self) -> None:
         try:
             while self._end_offset is None or self._fetch_offset < self._end_offset:
-                while self._ready_bytes >= self._settings.prefetch_bytes:
-                    self._has_capacity.clear()
-                    await self._has_capacity.wait()
+                await self._wait_for_capacity()
                 response = await self._fetch()
                 self._may_be_newer = False
-                self._accept(response)
+                await self._accept(response)
         except RaftmqError as error:
             self.error = error
         except Exception as error:  # noqa: BLE001 - a bug here must reach the consumer, which would wait forever
             self.error = InternalError(f"the consumer failed: {error!r}")
             self.error.__cause__ = error
         self._on_change()
+
+    async def _wait_for_capacity(self) -> None:
+        while self._ready_bytes >= self._settings.prefetch_bytes:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
 
     async def _fetch(self) -> broker_pb2.FetchResponse:
         try:
@@ -329,15 +333,16 @@ class PartitionFetcher:
             self.position = self._fetch_offset
         return broker_pb2.FetchResponse(next_offset=self._fetch_offset)
 
-    def _accept(self, response: broker_pb2.FetchResponse) -> None:
+    async def _accept(self, response: broker_pb2.FetchResponse) -> None:
         fetched = 0
         self._last_response_at = asyncio.get_running_loop().time()
         for stored in response.batches:
             fetched += len(stored.records)
-            batch = self._decode(stored, response.high_watermark)
-            if batch is not None:
-                self._ready.append(batch)
-                self._ready_bytes += batch.size
+            self._verify(stored)
+            if (whole := decode_in_one_piece(stored.header, stored.records)) is None:
+                await self._accept_in_pieces(stored, response.high_watermark)
+            else:
+                self._add_piece(stored, whole, len(stored.records), response.high_watermark)
         self._adapt_fetch_size(fetched)
         if response.next_offset != self._fetch_offset:
             raise DataLoss(
@@ -346,6 +351,14 @@ class PartitionFetcher:
                 outcome=Outcome.NOT_APPLIED,
             )
         self._on_change()
+
+    async def _accept_in_pieces(self, stored: types_pb2.StoredBatch, high_watermark: int) -> None:
+        """Decode a batch that is too large to hold in memory, no faster than the consumer takes its records."""
+        pieces = decode_large_batch(stored.header, stored.records, self._fetch_offset - stored.base_offset)
+        while (piece := await asyncio.to_thread(next, pieces, None)) is not None:
+            self._add_piece(stored, piece, len(piece.raw), high_watermark)
+            self._on_change()
+            await self._wait_for_capacity()
 
     def _skip_to(self, offset: int) -> None:
         """Advance the fetch position to `offset`, past offsets that consumers never see, such as transaction markers
@@ -359,34 +372,49 @@ class PartitionFetcher:
         else:
             self.position = self.passed_to = offset
 
-    def _decode(self, stored: types_pb2.StoredBatch, high_watermark: int) -> FetchedBatch | None:
-        """Decode the records of a batch from the fetch offset onward, or return None if none of them is needed.
-
-        This verifies the checksum, and that no record before the batch is missing.
-        """
-        header = stored.header
-        if crc32c(stored.records) != header.crc32c:
+    def _verify(self, stored: types_pb2.StoredBatch) -> None:
+        """Verify the checksum of a batch, and that no record before it is missing."""
+        if crc32c(stored.records) != stored.header.crc32c:
             raise CorruptBatch(f"{self._name}: the batch at offset {stored.base_offset} fails its checksum")
         if stored.base_offset > self._fetch_offset:
             raise DataLoss(
                 f"{self._name}: expected offset {self._fetch_offset}, but got a batch at offset {stored.base_offset}",
                 outcome=Outcome.NOT_APPLIED,
             )
-        columns = decode_columns(header, stored.records, stored.append_time_ms)
-        offsets = columns.offsets(stored.base_offset)
-        next_offset = stored.base_offset + header.count
+
+    def _add_piece(self, stored: types_pb2.StoredBatch, piece: Piece, size: int, high_watermark: int) -> None:
+        """Make the records of `piece` from the fetch offset on ready, where they count as `size` bytes.
+
+        Malformed records are skipped. The checksum was right, so their producer has sent them like that.
+        """
+        header = stored.header
+        base = stored.base_offset + piece.first
+        next_offset = stored.base_offset + piece.end
+        if piece.error:
+            _log.warning(
+                "%s: skipping the malformed records at offsets %d to %d: %s",
+                self._name,
+                base,
+                next_offset - 1,
+                piece.error,
+            )
+            self._skip_to(next_offset)
+            return
+        is_sparse = bool(header.flags & FLAG_SPARSE)
+        columns = columns_of(piece.record_set, piece.raw, stored.append_time_ms, is_sparse=is_sparse)
+        offsets = columns.offsets(base)
         if offsets:
             next_offset = max(next_offset, offsets[-1] + 1)
         if header.flags & FLAG_CONTROL:
             self._skip_to(next_offset)
-            return None
+            return
         low = self._fetch_offset
         high = next_offset if self._end_offset is None else min(next_offset, self._end_offset)
         self._fetch_offset = max(low, next_offset)
         first = bisect_left(offsets, low)
         end = bisect_left(offsets, high)
         if first >= end:
-            return None
+            return
         records = make_rows(
             record_class(self._topic_id),
             repeat(self.topic),
@@ -400,7 +428,8 @@ class PartitionFetcher:
             repeat(stored.leader_epoch),
         )
         wanted = islice(records, first, end)
-        return FetchedBatch(wanted, end - first, len(stored.records), high, high_watermark)
+        self._ready.append(FetchedBatch(wanted, end - first, size, high, high_watermark))
+        self._ready_bytes += size
 
     @property
     def _name(self) -> str:

@@ -15,6 +15,8 @@ from itertools import islice, repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import decode_record_set
 from raftmq.errors import KeyRequired
@@ -45,9 +47,8 @@ class Columns(NamedTuple):
         return range(base, base + len(deltas)) if isinstance(deltas, range) else [base + delta for delta in deltas]
 
 
-def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int = 0) -> Columns:
-    """Decode a batch into one column per record field. Raises CorruptBatch, or Unimplemented for an unknown codec."""
-    record_set, raw = decode_record_set(header, payload)
+def columns_of(record_set: types_pb2.RecordSet, raw: bytes, append_time_ms: int, *, is_sparse: bool) -> Columns:
+    """Return the columns of `record_set`, whose serialised form is `raw`. Only a sparse batch has offset deltas."""
     joined = _parse_as_columns(record_set, raw)
     records = record_set.records
 
@@ -57,7 +58,7 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes, append_time_ms
         return values[:] if len(values) == len(records) else [read(record) for record in records]
 
     deltas: Sequence[int] = range(len(records))
-    if joined.offset_delta:
+    if is_sparse:
         deltas = [r.offset_delta if r.HasField("offset_delta") else n for n, r in enumerate(records)]
     append_times_ms: Iterable[int] = repeat(append_time_ms)
     if joined.source_append_time_ms:
@@ -92,7 +93,7 @@ def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | No
     if header.codec == types_pb2.CODEC_KAFKA:
         return kafka_batch.first_without_key(payload, header.count)
     record_set, raw = decode_record_set(header, payload)
-    if len(columns_pb2.RecordColumns.FromString(raw).records.key) == header.count:
+    if len(_parse_as_columns(record_set, raw).key) == header.count:
         return None
     return next((position for position, record in enumerate(record_set.records) if not record.HasField("key")), None)
 
@@ -133,4 +134,9 @@ def _parse_as_columns(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb
         # A field may occur several times in a record, and the last one counts. Protobuf encoders never write that, but
         # in the joined columns each extra occurrence would be mistaken for another record's.
         raw = record_set.SerializeToString()
-    return columns_pb2.RecordColumns.FromString(raw).records
+    try:
+        return columns_pb2.RecordColumns.FromString(raw).records
+    except DecodeError:  # a field that a record does not know may be one that the columns know
+        known = types_pb2.RecordSet.FromString(raw)
+        known.DiscardUnknownFields()
+        return columns_pb2.RecordColumns.FromString(known.SerializeToString()).records

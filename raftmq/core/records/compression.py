@@ -7,6 +7,8 @@ exceeded. ``check_frame`` decompresses nothing: it walks the block headers to th
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import lz4.frame
 
 from raftmq.errors import CorruptBatch, InvalidArgument, Unimplemented
@@ -181,10 +183,27 @@ def _unzstd(payload: bytes, raw_size: int) -> bytes:
     return zstd.decompress(payload, raw_size, RAW_SIZE_MAX)
 
 
-def unzstd_first_frame(data: bytes) -> bytes:
-    """Decompress the first zstd frame in `data` to at most RAW_SIZE_MAX + 1 bytes. Raises RuntimeError, as lz4 does."""
+def is_one_zstd_frame(data: bytes) -> bool:
+    """Return whether `data` is a whole zstd frame and nothing else, without decompressing it."""
     try:
-        return zstd.decompress_start(data, RAW_SIZE_MAX + 1, RAW_SIZE_MAX)
+        zstd.frame_parameters(data)
+        return _zstd_frame_end(data) == len(data)
+    except zstd.Error:
+        return False
+
+
+def unzstd_first_frame(data: bytes, size_max: int = RAW_SIZE_MAX) -> bytes:
+    """Decompress the first zstd frame in `data` to at most `size_max` + 1 bytes. Raises RuntimeError, as lz4 does."""
+    try:
+        return zstd.decompress_start(data, size_max + 1, RAW_SIZE_MAX)
+    except zstd.Error as error:
+        raise RuntimeError(error) from None
+
+
+def unzstd_chunks(data: bytes, chunk_bytes: int) -> Iterator[bytes]:
+    """Yield the content of the zstd frame in `data` in chunks. Raises RuntimeError, as lz4 does."""
+    try:
+        yield from zstd.decompress_chunks(data, chunk_bytes, RAW_SIZE_MAX)
     except zstd.Error as error:
         raise RuntimeError(error) from None
 

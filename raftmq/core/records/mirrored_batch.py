@@ -65,7 +65,7 @@ def check_mirrored(
     header.source_end_offset = source_end_offset
     return MirroredBatch(
         header.SerializeToString(), payload, header.count, header.crc32c, ProducerId(0), 0, 0,
-        priority=header.priority, span=span,
+        priority=header.priority, span=span, is_opaque=bool(header.codec),
     )  # fmt: skip
 
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 try:
     from compression import zstd  # Python 3.14 and later
 except ModuleNotFoundError:
@@ -49,6 +51,13 @@ def decompress(frame: bytes, raw_size: int, window_max: int) -> bytes:
 
 def decompress_start(data: bytes, size_max: int, window_max: int) -> bytes:
     return bytes(zstd.ZstdDecompressor(options=_decompression_options(window_max)).decompress(data, size_max))
+
+
+def decompress_chunks(data: bytes, chunk_bytes: int, window_max: int) -> Iterator[bytes]:
+    decompressor = zstd.ZstdDecompressor(options=_decompression_options(window_max))
+    while not decompressor.eof and (chunk := decompressor.decompress(data, chunk_bytes)):
+        yield bytes(chunk)
+        data = b""
 
 
 def _decompression_options(window_max: int) -> dict[int, int]:

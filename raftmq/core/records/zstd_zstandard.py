@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import zstandard
 
 Error = zstandard.ZstdError
@@ -37,3 +39,8 @@ def decompress_start(data: bytes, size_max: int, window_max: int) -> bytes:
     """Decompress at most `size_max` bytes of the first frame in `data`."""
     with zstandard.ZstdDecompressor(max_window_size=window_max).stream_reader(data) as stream:
         return stream.read(size_max)
+
+
+def decompress_chunks(data: bytes, chunk_bytes: int, window_max: int) -> Iterator[bytes]:
+    """Yield the content of the first frame in `data`, in chunks of at most `chunk_bytes`."""
+    yield from zstandard.ZstdDecompressor(max_window_size=window_max).read_to_iter(data, write_size=chunk_bytes)

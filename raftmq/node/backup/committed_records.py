@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 
 from google.protobuf.message import DecodeError
@@ -11,10 +11,10 @@ from raftmq.common.ids import Offset, ProducerId
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import AbortedTransaction, BatchFilter
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, decode_records_lazily
+from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL
+from raftmq.core.records.batch_pieces import decode_pieces
 from raftmq.core.records.compacted_segment import CorruptSegment, SegmentSummary, WholeBatch, decode_kept_record
 from raftmq.core.records.mirrored_batch import record_offsets
-from raftmq.errors import CorruptBatch
 from raftmq.node.backup.backup_reader import (
     Backup,
     PartitionContents,
@@ -63,7 +63,7 @@ def committed_records(
                 yield from (placed for placed in batch if placed[0] >= log_from)
 
 
-def _decode_kept_records(offset: int, value: bytes, on_malformed: OnMalformed) -> list[Placed]:
+def _decode_kept_records(offset: int, value: bytes, on_malformed: OnMalformed) -> Iterable[Placed]:
     kept = decode_kept_record(value)
     if not isinstance(whole := kept.content, WholeBatch):
         return [(offset, kept.wall_ms, types_pb2.Record.FromString(whole))]
@@ -73,13 +73,13 @@ def _decode_kept_records(offset: int, value: bytes, on_malformed: OnMalformed) -
 
 def _decode_batch_records(
     header: types_pb2.BatchHeader, payload: bytes, base: int, wall_ms: int, on_malformed: OnMalformed
-) -> list[Placed]:
-    try:
-        records = decode_records_lazily(header, payload)
-    except CorruptBatch:
-        on_malformed(base)
-        return []
-    return [(at, wall_ms, record) for at, record in zip(record_offsets(header, records, base), records, strict=True)]
+) -> Iterator[Placed]:
+    for piece in decode_pieces(header, payload):
+        if piece.error:
+            on_malformed(base + piece.first)
+        records = piece.record_set.records
+        for at, record in zip(record_offsets(header, records, base + piece.first), records, strict=True):
+            yield at, wall_ms, record
 
 
 def _aborted_transactions(backup: Backup, held: PartitionContents, outcomes: Outcomes) -> Iterator[AbortedTransaction]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 
 from raftmq.common import rpc_methods
@@ -21,12 +20,11 @@ from raftmq.core.records.batch import (
     FLAG_CONTROL,
     GAP_MAX,
     build_batch,
-    decode_record_set,
-    decode_records_lazily,
     gap_batch,
     parse_stored_header_into,
 )
-from raftmq.errors import CorruptBatch, DataLoss, InvalidArgument, NoLeader, NotLeader, Outcome, RaftmqError
+from raftmq.core.records.batch_pieces import Piece
+from raftmq.errors import InvalidArgument, NoLeader, NotLeader, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import LeaderTarget, Responders
@@ -35,6 +33,7 @@ from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import Visibility
+from raftmq.node.partition.stored_batches import decode_piece_at, offset_after, report_skipped
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2, types_pb2
@@ -90,17 +89,24 @@ class FetchMethod:
         routed.
         """
         with Reservation(self._view.local_partitions.budget, Purpose.RESPONSES) as memory:
-            return await self._fetch(request, context, memory)
+            offset = request.offset
+            while True:
+                response, has_skipped = await self._fetch(request, Offset(offset), context, memory)
+                if not has_skipped or response.records or response.batches or response.next_offset <= offset:
+                    return response
+                # A caller that continues after its last record would otherwise never get past malformed ones.
+                offset = response.next_offset
+                memory.resize(0)
 
     async def _fetch(
-        self, request: broker_pb2.FetchRequest, context: CallContext, memory: Reservation
-    ) -> broker_pb2.FetchResponse:
+        self, request: broker_pb2.FetchRequest, offset: Offset, context: CallContext, memory: Reservation
+    ) -> tuple[broker_pb2.FetchResponse, bool]:
+        """Return the response for a read from `offset`, and whether an empty one has passed malformed records."""
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
+        name = f"{topic.name}/{partition.partition}"
         (max_bytes, min_bytes), wait_ms = validate_limits(request), max_wait_ms(request)
-        local_partitions, group, offset, least = (
-            self._view.local_partitions, partition.group, Offset(request.offset), Offset(request.min_offset)
-        )  # fmt: skip
+        local_partitions, group, least = self._view.local_partitions, partition.group, Offset(request.min_offset)
         sight = _SIGHTS[request.isolation]
         if request.with_aborted and sight is Visibility.COMMITTED:
             sight = Visibility.DECIDED
@@ -130,8 +136,8 @@ class FetchMethod:
         for transaction in fetched.aborted if request.with_aborted else ():
             response.aborted.add(producer_id=transaction.producer_id, first_offset=transaction.first_offset)
         if request.plain_records:
-            await unpack(response, batches, request.offset, max_bytes, memory)
-            return response
+            await unpack(response, batches, offset, max_bytes, memory, name)
+            return response, bool(batches)
         tells_gaps = request.kafka_batches and not request.with_aborted
         position = int(offset)
         expanded = 0
@@ -145,15 +151,24 @@ class FetchMethod:
                 ):
                     del response.batches[-1]
                     response.next_offset = row.base_offset
-                    return response
-                expanded += _convert_kafka_batch(stored)
-                memory.resize(max(memory.size, expanded))
+                    return response, False
+                piece = await decode_piece_at(row, stored.header, offset)
+                if piece.error:
+                    report_skipped(name, row, piece)
+                    del response.batches[-1]
+                else:
+                    _convert_kafka_batch(stored, piece)
+                    expanded += len(piece.raw) - len(row.payload)
+                    memory.resize(max(memory.size, expanded))
+                if piece.end < row.count:
+                    response.next_offset = offset_after(row, piece)
+                    return response, bool(piece.error)
             position = row.next_offset
             if is_budget_exhausted():
                 await pause()
         if tells_gaps:
             _add_gap_batches(response, position, fetched.next_offset, bounds.term)
-        return response
+        return response, bool(batches)
 
 
 def _add_batch(response: broker_pb2.FetchResponse, row: BatchRow) -> types_pb2.StoredBatch:
@@ -165,13 +180,11 @@ def _add_batch(response: broker_pb2.FetchResponse, row: BatchRow) -> types_pb2.S
     return stored
 
 
-def _convert_kafka_batch(stored: types_pb2.StoredBatch) -> int:
-    """Convert a batch from Kafka's format to raftmq's, and return by how many bytes it has grown."""
-    size = len(stored.records)
-    with suppress(CorruptBatch):  # the reader detects corruption, as with any other batch
-        _, raw = decode_record_set(stored.header, stored.records)
-        stored.records = build_batch(stored.header, raw).records
-    return stored.header.raw_size - size
+def _convert_kafka_batch(stored: types_pb2.StoredBatch, piece: Piece) -> None:
+    """Replace a batch in Kafka's format with `piece` of it in raftmq's."""
+    stored.base_offset += piece.first
+    stored.header.count = piece.end - piece.first
+    stored.records = build_batch(stored.header, piece.raw).records
 
 
 async def _reserve_decode_memory(memory: Reservation, header: types_pb2.BatchHeader, *, is_first: bool) -> bool:
@@ -196,13 +209,16 @@ def _add_gap_batches(response: broker_pb2.FetchResponse, position: int, until: i
 
 
 async def unpack(
-    response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int, memory: Reservation
+    response: broker_pb2.FetchResponse,
+    batches: Sequence[BatchRow],
+    offset: int,
+    max_bytes: int,
+    memory: Reservation,
+    partition_name: str,
 ) -> None:
-    """Decode `batches` and add their records from `offset` on to the fetch response. At least one record is added, and
-    then more until `max_bytes` or the first corrupt batch is reached.
+    """Decode `batches` and add their records from `offset` on to the fetch response, until `max_bytes` is reached.
 
-    Compressed payloads are not validated before this point. If the first batch is corrupt, raise DataLoss with the
-    offset that follows it.
+    At least one record is added, unless only malformed ones were found, which are skipped and logged.
     """
     size = 0
     for row in batches:
@@ -210,22 +226,14 @@ async def unpack(
         if not await _reserve_decode_memory(memory, header, is_first=not response.records):
             response.next_offset = row.base_offset
             return
-        try:
-            records = decode_records_lazily(header, row.payload)
-        except CorruptBatch as error:
-            if response.records:
-                response.next_offset = row.base_offset
-                return
-            raise DataLoss(
-                f"the records from {row.base_offset} to {row.next_offset - 1} cannot be read: {error.message}",
-                outcome=Outcome.NOT_APPLIED,
-                metadata={"next_offset": str(row.next_offset)},
-            ) from None
+        piece = await decode_piece_at(row, header, offset)
+        if piece.error:
+            report_skipped(partition_name, row, piece)
         if header.codec == types_pb2.CODEC_KAFKA:
-            memory.resize(memory.size + sum(map(types_pb2.Record.ByteSize, records)))
+            memory.resize(memory.size + len(piece.raw))
         if is_budget_exhausted():
             await pause()
-        for position, record in _records_with_offsets(row, records, offset):
+        for position, record in _records_with_offsets(row, piece, offset):
             # Count the offset and timestamp too. They dominate a small record, and a million empty records can compress
             # to 100 bytes.
             size += response.records.add(offset=position, append_time_ms=row.wall_ms, record=record).ByteSize()
@@ -236,15 +244,18 @@ async def unpack(
                 return
             if not number % PAUSE_EVERY and is_budget_exhausted():
                 await pause()
+        if piece.end < header.count:
+            response.next_offset = offset_after(row, piece)
+            return
 
 
-def _records_with_offsets(
-    row: BatchRow, records: Sequence[types_pb2.Record], offset: int
-) -> Iterator[tuple[int, types_pb2.Record]]:
-    """Yield the records of a batch from `offset` on, with their offsets."""
+def _records_with_offsets(row: BatchRow, piece: Piece, offset: int) -> Iterator[tuple[int, types_pb2.Record]]:
+    """Yield the records of a piece of a batch from `offset` on, with their offsets."""
+    records = piece.record_set.records
     if not row.span:
-        for position in range(max(offset, row.base_offset), row.next_offset):
-            yield position, records[position - row.base_offset]
+        first = row.base_offset + piece.first
+        for position in range(max(offset, first), first + len(records)):
+            yield position, records[position - first]
         return
     for record in records:
         position = row.base_offset + record.offset_delta

@@ -319,12 +319,10 @@ class PollMethod:
         self, request: groups_pb2.PollRequest, position: ReadPosition, fetched: broker_pb2.FetchResponse
     ) -> groups_pb2.PollResponse:
         max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
-        try:
-            readout = await decompressed_response(
-                fetched, position.offset, max_bytes, self._dispatcher.budget, accepts_batches=request.accepts_batches
-            )
-        except DataLoss as error:
-            raise _with_error_location(error, position) from None
+        name = f"{position.topic}/{position.partition}"
+        readout = await decompressed_response(
+            fetched, position.offset, max_bytes, self._dispatcher.budget, name, accepts_batches=request.accepts_batches
+        )
         response = groups_pb2.PollResponse(header=self._view.header(), missed=position.missed)
         response.next.topic = position.topic
         response.next.topic_id = position.topic_id

@@ -13,10 +13,16 @@ from raftmq.v1 import broker_pb2
 
 
 async def decompressed_response(
-    fetched: broker_pb2.FetchResponse, offset: int, max_bytes: int, budget: MemoryBudget, *, accepts_batches: bool
+    fetched: broker_pb2.FetchResponse,
+    offset: int,
+    max_bytes: int,
+    budget: MemoryBudget,
+    partition_name: str,
+    *,
+    accepts_batches: bool,
 ) -> broker_pb2.FetchResponse:
     """Return the response to a Fetch from `offset` with uncompressed batches if those are accepted, and otherwise with
-    plain records. `fetched` is not changed. Raises DataLoss if its first batch is corrupt.
+    plain records. `fetched` is not changed. Malformed records are skipped and logged.
     """
     if not fetched.batches or (accepts_batches and not any(batch.header.codec for batch in fetched.batches)):
         return fetched
@@ -26,7 +32,7 @@ async def decompressed_response(
             await _add_decompressed_batches(response, fetched, max_bytes, memory)
         if not response.batches:  # plain records can begin and end within a batch
             response.next_offset = fetched.next_offset
-            await unpack(response, _to_batch_rows(fetched), offset, max_bytes, memory)
+            await unpack(response, _to_batch_rows(fetched), offset, max_bytes, memory, partition_name)
     return response
 
 

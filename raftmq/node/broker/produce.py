@@ -1,7 +1,7 @@
 """Produce: validate records, append them at the partition leader and return a receipt.
 
-A batch built by the client needs no per-record work. Plain records are for clients without a library: the server
-partitions them by key, builds the batch and validates it.
+A batch built by the client is stored as it is, once ``batch_checker`` has found that readers can decode it. Plain
+records are for clients without a library: the server partitions them by key, builds the batch and validates it.
 
     ProduceRequest ──> produce (a task waits) ──┐
     ProduceRequest ──> begin (a callback) ──────┼──> one prepared append ──> LocalPartitions
@@ -40,6 +40,7 @@ from raftmq.core.records.batch import (
 from raftmq.core.records.column_decoder import check_batch_has_keys
 from raftmq.core.records.deduplication_ids import build_batch_with_ids, check_record_ids
 from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.node.broker.batch_checker import BatchChecker
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers
@@ -90,6 +91,7 @@ class ProduceMethod:
         self._round_robin = RoundRobin(view.replicas)
         """Chooses partitions for requests that have neither a key nor a partition."""
         self._checked_producer_ids: set[int] = set()
+        self._batch_checker = BatchChecker()
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
         """Validate a produce request, and return the partition leader or leaders to which it must be routed.
@@ -135,6 +137,7 @@ class ProduceMethod:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         limits = self._view.append_limits(topic)
         prepared = _, partition, append, timeout_ms = self._prepare_append(request, context, topic, limits)
+        await self._batch_checker.check(partition.group, append.records)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             ack = await self._view.transactions.append(partition.group, key, append, request.transaction, timeout_ms)
@@ -180,6 +183,8 @@ class ProduceMethod:
 
     def _begin_prepared_append(self, prepared: _PreparedAppend, done: Done) -> bool:
         _, partition, append, timeout_ms = prepared
+        if not self._batch_checker.check_now(partition.group, append.records):
+            return False
         return self._view.local_partitions.begin_append(partition.group, append, timeout_ms, done)
 
     def _prepare_append(

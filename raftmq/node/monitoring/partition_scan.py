@@ -77,7 +77,7 @@ class Scan:
                 return None
             try:
                 answer = await self._read(offset)
-            except DataLoss as loss:  # skip the corrupt batch
+            except DataLoss as loss:  # skip the lost records
                 offset = int(loss.metadata.get("next_offset", end))
                 continue
             except OffsetOutOfRange as error:  # removed meanwhile

@@ -167,12 +167,13 @@ class SearchMethods:
         """Scan a partition that this node leads."""
         search = request.search
         group = self._view.partition(self._view.topic(search.topic), search.ranges[0].partition).group
+        name = f"{search.topic}/{search.ranges[0].partition}"
 
         async def read(offset: int) -> broker_pb2.FetchResponse:
             fetched = await self._view.local_partitions.fetch(group, Offset(offset), PART_BYTES, 1, 0, is_traffic=False)
             answer = broker_pb2.FetchResponse(next_offset=fetched.next_offset)
             with Reservation(self._view.local_partitions.budget, Purpose.READS) as memory:
-                await unpack(answer, fetched.batches, offset, PART_BYTES, memory)
+                await unpack(answer, fetched.batches, offset, PART_BYTES, memory, name)
             return answer
 
         response = await Scan(search, read, _scan_deadline(context)).run()

@@ -16,12 +16,14 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset, QueueId, Term, WallMs
 from raftmq.core.partition.queues.commands import DeliveryOptions, Enqueue
 from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED, RestoreGap
-from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, TIMESTAMP_MAX_MS, decode_records
+from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, TIMESTAMP_MAX_MS
+from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.placeholders import LOST_ID
 from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes
-from raftmq.errors import CorruptBatch, NotLeader, NotReady, OffsetOutOfRange, RaftmqError
+from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange, RaftmqError
 from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.partition.stored_batches import decode_large_piece_at
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
@@ -89,7 +91,9 @@ class SparseRecords(Sequence[types_pb2.Record]):
 
 @frozen
 class DecodedBatch:
-    """The decoded records of one batch. It is never empty, and has an element in `records` for each of its offsets."""
+    """The decoded records of one batch, or of one piece of a large batch. It is never empty, and has an element in
+    `records` for each of its offsets.
+    """
 
     base_offset: Offset
     records: list[types_pb2.Record] | SparseRecords
@@ -97,8 +101,8 @@ class DecodedBatch:
     size: int
     """Size in bytes after decompression."""
     is_readable: bool = True
-    """False if the content does not match the header; `records` are then empty placeholders. Batches are not
-    decompressed on append, so the log may contain a corrupt one, and it must not block the queue."""
+    """False if the content does not match the header; `records` are then empty placeholders. The log may contain
+    such a batch, and it must not block the queue."""
     is_hidden: bool = False
     """Whether the batch is a transaction marker or was aborted. `records` are then empty placeholders."""
     is_compacted: bool = False
@@ -246,10 +250,18 @@ class Records:
             ):
                 break  # decoded, the batches ahead would take too long, or drop others from the cache
             batch = self._cache_batch(row, header)
+            if batch is None:
+                return wanted or await self._read_piece(row, header, offset)
             ahead += batch.memory
             if batch.base_offset <= offset < batch.next_offset:
                 wanted = batch
         return wanted
+
+    async def _read_piece(self, row: BatchRow, header: types_pb2.BatchHeader, offset: Offset) -> DecodedBatch | None:
+        """Decode and cache the piece that has `offset` of a batch that is too large to decode at once."""
+        if not row.base_offset <= offset < row.next_offset:
+            return None
+        return self._add(row, _decoded_piece(row, header, await decode_large_piece_at(row, header, offset)))
 
     def _is_sequential(self, offset: Offset) -> bool:
         """Whether the read at `offset` looks sequential, because a cached batch ends there or a little before. If so,
@@ -304,10 +316,10 @@ class Records:
         size = 0
         for row in rows:
             header = types_pb2.BatchHeader.FromString(row.header)
-            if size + _min_decoded_bytes(header) > DECODE_BYTES:
+            if size + _min_decoded_bytes(header) > DECODE_BYTES or (batch := self._cache_batch(row, header)) is None:
                 break
-            batches.append(self._cache_batch(row, header))
-            size += batches[-1].memory
+            batches.append(batch)
+            size += batch.memory
         return batches
 
     def cached_batch(self, offset: Offset, *, or_compacted: bool = False) -> DecodedBatch | None:
@@ -343,17 +355,23 @@ class Records:
         self._bytes = 0
         self._count = 0
 
-    def _cache_batch(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
-        """Decode a batch, if it is not in memory yet."""
+    def _cache_batch(self, row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch | None:
+        """Decode a batch, if it is not in memory yet. Return None if it is too large to decode at once."""
         cached_batch = self._batches.get(row.base_offset)
-        if cached_batch is not None:
-            if not cached_batch.is_compacted and row.index:
-                return cached_batch
-            self._evict(row.base_offset)  # compaction cuts the log into other batches
-        decoded = _decode_row(row, header) if row.index else replace(_decode_row(row, header), is_compacted=True)
-        self._batches[row.base_offset] = decoded
+        if cached_batch is not None and not cached_batch.is_compacted and row.index:
+            return cached_batch if cached_batch.next_offset == row.next_offset else None
+        decoded = _decode_row(row, header)
+        return None if decoded is None else self._add(row, decoded)
+
+    def _add(self, row: BatchRow, decoded: DecodedBatch) -> DecodedBatch:
+        """Cache what was decoded from `row`."""
+        if decoded.base_offset in self._batches:
+            self._evict(decoded.base_offset)  # compaction cuts the log into other batches
+        if not row.index:
+            decoded = replace(decoded, is_compacted=True)
+        self._batches[decoded.base_offset] = decoded
         self._cache.partitions += not self._base_offsets
-        insort(self._base_offsets, row.base_offset)
+        insort(self._base_offsets, decoded.base_offset)
         self._bytes += decoded.size
         self._count += 0 if decoded.is_hidden else decoded.count
         self.mean_bytes = max(1, self._bytes // max(1, self._count))
@@ -384,31 +402,38 @@ def compacted_gap_batch(first: Offset, end: Offset, wall_ms: int) -> BatchRow:
 def is_scheduled_at(row: BatchRow, offset: Offset) -> bool:
     """Return whether the record at `offset` has a delivery time. This decodes the batch without caching it."""
     batch = _decode_row(row, types_pb2.BatchHeader.FromString(row.header))
+    if batch is None:
+        return False  # only Kafka's batches are that large, and their records have no delivery times
     return (
         batch.base_offset <= offset < batch.next_offset and batch.records[offset - batch.base_offset].deliver_at_ms > 0
     )
 
 
-def _decode_row(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch:
+def _decode_row(row: BatchRow, header: types_pb2.BatchHeader) -> DecodedBatch | None:
+    """Return None if the batch is too large to decode at once."""
     if header.flags & FLAG_CONTROL and row.span and header.message_id == LOST_ID:
         return DecodedBatch(row.base_offset, [types_pb2.Record()] * row.span, row.wall_ms, 0, is_readable=False)
     if header.flags & FLAG_CONTROL and row.span:
         return DecodedBatch(row.base_offset, SparseRecords((), (), row.span), row.wall_ms, 0, is_readable=False)
     if header.flags & FLAG_CONTROL:
         return DecodedBatch(row.base_offset, [types_pb2.Record()] * header.count, row.wall_ms, 0, is_hidden=True)
-    try:
-        records = decode_records(header, row.payload)
-    except CorruptBatch:
-        nothing = [types_pb2.Record()] * header.count
-        return DecodedBatch(row.base_offset, nothing, row.wall_ms, len(row.payload), is_readable=False)
-    size = header.raw_size
-    if header.codec == types_pb2.CODEC_KAFKA:  # its header has the compressed size
-        size = max(size, sum(map(types_pb2.Record.ByteSize, records)))
+    piece = decode_in_one_piece(header, row.payload)
+    return None if piece is None else _decoded_piece(row, header, piece)
+
+
+def _decoded_piece(row: BatchRow, header: types_pb2.BatchHeader, piece: Piece) -> DecodedBatch:
+    base = Offset(row.base_offset + piece.first)
+    if piece.error:
+        nothing = [types_pb2.Record()] * (row.span or piece.end - piece.first)
+        return DecodedBatch(base, nothing, row.wall_ms, len(row.payload), is_readable=False)
+    records = list(piece.record_set.records)
+    size = len(piece.raw)
     if row.span:
-        sparse = SparseRecords(records, record_offsets(header, records, 0), row.span)
-        return DecodedBatch(row.base_offset, sparse, row.wall_ms, size)
-    sizes = record_sizes(row.payload) if not header.codec and size >= LARGE_RECORD_BYTES * len(records) else ()
-    return DecodedBatch(row.base_offset, records, row.wall_ms, size, sizes=sizes if len(sizes) == len(records) else ())
+        return DecodedBatch(
+            base, SparseRecords(records, record_offsets(header, records, 0), row.span), row.wall_ms, size
+        )
+    sizes = record_sizes(piece.raw) if size >= LARGE_RECORD_BYTES * len(records) else ()
+    return DecodedBatch(base, records, row.wall_ms, size, sizes=sizes if len(sizes) == len(records) else ())
 
 
 _WALL = struct.Struct(">Q")

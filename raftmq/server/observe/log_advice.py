@@ -294,6 +294,10 @@ ADVICE = {
         "Its records stay on the disks. Turn off 'tiered' for the topic, and copy its records to a new tiered topic."
     ),
     # -- records and queues
+    "malformed records skipped": (
+        "A producer has sent a batch that cannot be decoded, at a time when nodes did not check batches. Readers pass "
+        "over these offsets. Send the records again if they matter."
+    ),
     "partition is full": (
         "Records are rejected, blocked or dropped, according to the topic's overflow policy. 'behind' names the "
         "slowest consumer group or queue group. Let it catch up, delete it, or raise the topic's backlog limit."

@@ -7,10 +7,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftmq.core.records.batch import build_batch, decode_records
-from raftmq.core.records.column_decoder import decode_columns, first_without_key
+from raftmq.core.records.batch import build_batch, decode_record_set, decode_records
+from raftmq.core.records.column_decoder import columns_of, first_without_key
 from raftmq.core.records.protobuf_wire import varint
-from raftmq.errors import CorruptBatch
 from raftmq.v1 import types_pb2
 
 pytestmark = pytest.mark.extended
@@ -33,7 +32,8 @@ def assert_decoders_agree(payloads: list[bytes]) -> None:
     """Each of `payloads` is a serialized ``Record``."""
     raw = b"".join(b"\x0a" + varint(len(payload)) + payload for payload in payloads)
     batch = build_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
-    columns = decode_columns(batch.header, batch.records, 7)
+    record_set, _ = decode_record_set(batch.header, raw)
+    columns = columns_of(record_set, raw, 7, is_sparse=True)
     expected = [
         (
             r.offset_delta if r.HasField("offset_delta") else position,
@@ -47,7 +47,8 @@ def assert_decoders_agree(payloads: list[bytes]) -> None:
     ]
     assert list(zip(*columns, strict=False)) == expected
     assert all(
-        len(list(islice(column, len(expected)))) == len(expected) for column in decode_columns(batch.header, raw)
+        len(list(islice(column, len(expected)))) == len(expected)
+        for column in columns_of(record_set, raw, 0, is_sparse=True)
     )
 
 
@@ -77,7 +78,11 @@ def test_batch_scan_returns_the_position_of_the_first_record_without_a_key(
     assert first_without_key(batch.header, batch.records) == (without[0] if without else None)
 
 
-def test_column_decoder_rejects_a_wrong_record_count() -> None:
-    raw = types_pb2.RecordSet(records=[types_pb2.Record(value=b"a")]).SerializeToString()
-    with pytest.raises(CorruptBatch):
-        decode_columns(types_pb2.BatchHeader(count=2), raw)
+def test_offset_deltas_count_only_in_a_sparse_batch() -> None:
+    record_set = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=7), types_pb2.Record(offset_delta=3)])
+    assert list(columns_of(record_set, record_set.SerializeToString(), 0, is_sparse=False).offsets(10)) == [10, 11]
+
+
+def test_unknown_field_of_a_record_does_not_break_the_columns() -> None:
+    """A record takes field 4 with a length for an unknown field, and the columns for packed timestamps."""
+    assert_decoders_agree([b"\x12\x01a\x22\x01\xff"])

@@ -9,11 +9,11 @@ from itertools import count
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId, Offset
-from raftmq.core.records.batch import make_batch
-from raftmq.errors import DataLoss, InvalidArgument, OffsetOutOfRange, StaleMember, UnknownMember, UnknownTopic
+from raftmq.errors import InvalidArgument, OffsetOutOfRange, StaleMember, UnknownMember, UnknownTopic
 from raftmq.node.broker import poll as polling
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.broker.poll import PollMethod
@@ -23,6 +23,7 @@ from tests.node.broker.cluster import LEADERS, ORDERS, Node, rejection, running
 from tests.node.broker.fakes import image_of, topic_record
 from tests.support.broker.group_service import commit, committed, join, lead
 from tests.support.broker.polling import poll, produce
+from tests.support.replica.queue_records import garbage, unchecked_appends
 
 pytestmark = pytest.mark.extended
 
@@ -68,37 +69,27 @@ async def test_large_fetch_response_yields_to_the_event_loop(node: Node, plain_r
     assert turns >= 10
 
 
-async def test_poll_reports_a_corrupt_batch_and_can_continue_after_it(node: Node) -> None:
-    """Batches are not decompressed when they are appended, so only a reader notices the corruption."""
+@pytest.mark.parametrize("accepts_batches", [False, True])
+async def test_poll_skips_and_reports_a_malformed_batch(node: Node, accepts_batches: bool) -> None:
     lead(node)
     await join(node)
     await produce(node, 0, b"a", b"b")
-    broken = make_batch([types_pb2.Record(value=bytes(1000))] * 3, codec=types_pb2.CODEC_ZSTD)
-    broken = types_pb2.RecordBatch(header=broken.header, records=broken.records[:-4] + bytes(4))
-    broken.header.ClearField("crc32c")
-    await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, batch=broken))
+    with unchecked_appends():
+        await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, batch=garbage(3)))
     await produce(node, 0, b"c")
-    first = await poll(node)
-    assert ([record.offset for record in first.records], first.next.offset) == ([0, 1], 2)
-    lost = await rejection(poll(node, positions=[first.next]))
-    assert isinstance(lost, DataLoss)
-    assert lost.metadata == {"next_offset": "5", "topic": "orders", "partition": "0"}
-    first.next.offset = 5
-    assert [record.record.value for record in (await poll(node, positions=[first.next])).records] == [b"c"]
-
-
-async def test_poll_for_batches_reports_a_corrupt_one_after_those_before_it(node: Node) -> None:
-    lead(node)
-    await join(node)
-    await produce(node, 0, b"a", b"b")
-    broken = make_batch([types_pb2.Record(value=bytes(1000))] * 3, codec=types_pb2.CODEC_ZSTD)
-    broken.records = broken.records[:-4] + bytes(4)
-    broken.header.ClearField("crc32c")
-    await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, batch=broken))
-    first = await poll(node, accepts_batches=True)
-    assert (len(first.batches), first.next.offset) == (1, 2)
-    lost = await rejection(poll(node, accepts_batches=True, positions=[first.next]))
-    assert (type(lost), lost.metadata) == (DataLoss, {"next_offset": "5", "topic": "orders", "partition": "0"})
+    offsets: list[int] = []
+    positions = []
+    with capture_logs() as logs:
+        while 5 not in offsets:
+            answer = await poll(node, accepts_batches=accepts_batches, positions=positions, max_bytes=20)
+            offsets += [record.offset for record in answer.records]
+            offsets += [batch.base_offset + n for batch in answer.batches for n in range(batch.header.count)]
+            positions = [answer.next]
+    assert offsets == [0, 1, 5]
+    skipped = {
+        (log["partition"], log["first_offset"], log["next_offset"]) for log in logs if "malformed" in log["event"]
+    }
+    assert skipped == {("orders/0", 2, 5)}
 
 
 async def test_poll_reads_assigned_partitions_from_the_committed_offsets() -> None:

@@ -86,7 +86,7 @@ def _limits() -> dict[str, list[Row]]:
                 f"The topic's `max_batch_bytes`, up to {_size(topic['max_batch_bytes'].high)}",
             ),
             (
-                "Size of a batch after decompression; Kafka batches are not always checked",
+                "Size of a batch after decompression",
                 _size(compression.RAW_SIZE_MAX),
             ),
             ("Records in a batch", f"{batch.COUNT_MAX:,}"),

@@ -1,6 +1,7 @@
 """Encodes stored batches for a Fetch response.
 
-A batch in Kafka's format is sent as it is stored, behind a new prefix. Any other batch is converted.
+A batch in Kafka's format is sent as it is stored, behind a new prefix. Any other batch is converted, or
+reported and replaced with a gap if it is malformed.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_CONTROL, decode_record_set
+from raftmq.core.records.batch import FLAG_CONTROL
+from raftmq.core.records.batch_pieces import decode_pieces
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import FetchResult
+from raftmq.node.partition.stored_batches import report_skipped
 from raftmq.node.scheduling.memory_budget import Reservation
 from raftmq.node.scheduling.scheduler import collect_wait_s, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
@@ -41,8 +44,8 @@ class InlineBatchEncoder:
     def __init__(self) -> None:
         self._work_budget_left = WORK_AT_ONCE
 
-    def encode(self, fetched: FetchResult, *, by_log: bool) -> EncodedPartitionRead | None:
-        """Return the encoded batches, or None if they take too much work. Raises CorruptBatch."""
+    def encode(self, fetched: FetchResult, partition_name: str, *, by_log: bool) -> EncodedPartitionRead | None:
+        """Return the encoded batches, or None if they take too much work."""
         if len(fetched.batches) > self._work_budget_left:
             return None
         batches = list(_with_batch_headers(fetched.batches))
@@ -50,14 +53,16 @@ class InlineBatchEncoder:
         if work > self._work_budget_left:
             return None
         self._work_budget_left -= work
-        return EncodedPartitionRead(fetched, [_encode_batch(row, header, by_log) for row, header in batches])
+        return EncodedPartitionRead(
+            fetched, [_encode_batch(row, header, by_log, partition_name) for row, header in batches]
+        )
 
 
 async def encode_paced(
-    fetched: FetchResult, max_bytes: int, memory: Reservation, *, by_log: bool
+    fetched: FetchResult, max_bytes: int, memory: Reservation, partition_name: str, *, by_log: bool
 ) -> EncodedPartitionRead:
     """Encode at least one batch, and more while time and memory allow, up to about `max_bytes`. `by_log` stamps the
-    records with LogAppendTime. `memory` is left with the size of the result. Raises CorruptBatch.
+    records with LogAppendTime. `memory` is left with the size of the result.
     """
     encoded: list[Pieces] = []
     stored = sum(len(row.payload) for row in fetched.batches)
@@ -69,7 +74,7 @@ async def encode_paced(
             await pause()
             waited_s += collect_wait_s()
         if header.codec == types_pb2.CODEC_KAFKA and not by_log:
-            encoded.append(_encode_batch(row, header, by_log))
+            encoded.append(_encode_batch(row, header, by_log, partition_name))
             continue
         size = stored + converted + header.raw_size
         if not encoded:
@@ -77,7 +82,7 @@ async def encode_paced(
         elif converted >= max_bytes or waited_s > WAIT_MAX_S or not memory.try_resize(size):
             fetched = replace(fetched, batches=fetched.batches[: len(encoded)], next_offset=row.base_offset)
             break
-        encoded.append(_encode_batch(row, header, by_log))
+        encoded.append(_encode_batch(row, header, by_log, partition_name))
         converted += sum(map(len, encoded[-1]))
     sent = sum(len(piece) for pieces in encoded for piece in pieces)
     memory.resize(sent + (stored if converted else 0))
@@ -94,10 +99,14 @@ def _conversion_cost(header: types_pb2.BatchHeader, by_log: bool) -> int:
     return 1 + header.raw_size // (16 * 1024) if by_log else 1  # a copy and a checksum
 
 
-def _encode_batch(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Pieces:
+def _encode_batch(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool, partition_name: str) -> Pieces:
     record_set = None
     if header.codec != types_pb2.CODEC_KAFKA:
-        record_set, _ = decode_record_set(header, row.payload)
+        (piece,) = decode_pieces(header, row.payload)
+        if piece.error:
+            report_skipped(partition_name, row, piece)
+            return (kafka_batch.encode_gap_batch(row.next_offset, row.term),)
+        record_set = piece.record_set
         if header.flags & FLAG_CONTROL:  # a gap of a mirrored topic, since markers are in Kafka's format
             return (kafka_batch.encode_gap_batch(row.base_offset + record_set.records[0].offset_delta + 1, row.term),)
     elif not by_log:

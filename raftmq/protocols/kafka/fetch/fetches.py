@@ -343,12 +343,13 @@ class _Fetch:
         topic = self._topics[partition.topic]
         assert isinstance(topic, TopicRecord)
         by_log = uses_log_append_time(topic.settings.kafka_settings)
+        name = f"{partition.topic}/{partition.index}"
         cached = self._local_partitions.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
         if cached is not None and not self._memory.fits(self.size + sum(len(row.payload) for row in cached.batches)):
             cached = None  # the read waits for memory
         if cached is not None:
             self._encoder = self._encoder or InlineBatchEncoder()
-            if (readout := self._encoder.encode(cached, by_log=by_log)) is not None:
+            if (readout := self._encoder.encode(cached, name, by_log=by_log)) is not None:
                 return readout
         reads = self._session.reads
         memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
@@ -358,7 +359,7 @@ class _Fetch:
             return None
         if self._waits_for_new_reads and not partition.is_slow:
             self._awaited_read_bytes[partition] = room
-        work = _read_in_background(self._local_partitions, key, room, cached, by_log, memory)
+        work = _read_in_background(self._local_partitions, key, room, cached, by_log, memory, name)
         self._track_running_read(partition, reads.start(key, work, room, memory))
         return None
 
@@ -513,7 +514,13 @@ class _Fetch:
 
 
 async def _read_in_background(
-    local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: FetchResult | None, by_log: bool, memory: Reservation
+    local: LocalPartitions,
+    key: ReadKey,
+    max_bytes: int,
+    fetched: FetchResult | None,
+    by_log: bool,
+    memory: Reservation,
+    partition_name: str,
 ) -> EncodedPartitionRead:
     """Read a partition unless its batches are already `fetched`, and encode them. Raises RaftmqError."""
     if fetched is None:
@@ -524,4 +531,4 @@ async def _read_in_background(
                 )
         except TimeoutError:
             raise DeadlineExceeded("the records could not be read in time") from None
-    return await encode_paced(fetched, MAX_BYTES_MAX, memory, by_log=by_log)
+    return await encode_paced(fetched, MAX_BYTES_MAX, memory, partition_name, by_log=by_log)

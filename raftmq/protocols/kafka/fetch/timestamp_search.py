@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_CONTROL, decode_records_lazily
-from raftmq.errors import CorruptBatch
+from raftmq.core.records.batch import FLAG_CONTROL
+from raftmq.core.records.batch_pieces import decode_pieces
+from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
@@ -252,11 +253,10 @@ def _offsets_and_timestamps(batch: BatchRow, start: Offset) -> Iterator[tuple[Of
     header = types_pb2.BatchHeader.FromString(batch.header)
     if batch.span and header.flags & FLAG_CONTROL:
         return
-    try:
-        records = decode_records_lazily(header, batch.payload)
-    except CorruptBatch:
-        return
-    for position, record in enumerate(records):
-        offset = Offset(batch.base_offset + (record.offset_delta if record.HasField("offset_delta") else position))
-        if offset >= start:
-            yield offset, record.timestamp_ms or kafka_batch.timestamp_of(record, batch.wall_ms)
+    for piece in decode_pieces(header, batch.payload, start - batch.base_offset):
+        records = piece.record_set.records
+        for offset, record in zip(
+            record_offsets(header, records, batch.base_offset + piece.first), records, strict=True
+        ):
+            if offset >= start:
+                yield Offset(offset), record.timestamp_ms or kafka_batch.timestamp_of(record, batch.wall_ms)

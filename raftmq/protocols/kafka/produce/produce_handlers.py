@@ -4,9 +4,9 @@
                                │ no
                                └──> a task waits for the batch's turn, and makes a Produce call
 
-The call waits for quotas, metadata, a new leader, free space or the transaction coordinator. It also reports invalid
-batches, because only a client that may write to a topic may learn its limits. A request waits on one future for all of
-its batches.
+The call waits for quotas, metadata, a new leader, free space, the check of a large batch or the transaction
+coordinator. It also reports invalid batches, because only a client that may write to a topic may learn its limits. A
+request waits on one future for all of its batches.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from raftmq.core.records.batch import (
     decode_records_lazily,
     plain_records,
 )
-from raftmq.errors import KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
+from raftmq.core.records.kafka_compression import is_too_large
+from raftmq.core.records.record_check import check_decodable_if_small
+from raftmq.errors import CorruptBatch, KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import with_kafka_sequences
@@ -204,7 +206,7 @@ class ProduceHandler:
             topic = image.topics.get(name)
             payload = batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
-            if kafka_batch.length(payload) <= small_bytes:
+            if kafka_batch.length(payload) <= small_bytes and check_decodable_if_small(header, payload):
                 records = list(decode_records_lazily(header, payload))
                 if (
                     all(map(_fits_native_limits, records))
@@ -309,8 +311,10 @@ def _rejection_response(batch: _Batch, error: RaftmqError) -> Response:
     if isinstance(error, KeyRequired):
         about = {"batch_index": int(error.metadata["position"]), "batch_index_error_message": error.message}
         return {**_error_response(batch.index, code_of(error), error.message), "record_errors": [about]}
-    if "raw_size_max" in error.metadata:  # clients would retry CORRUPT_MESSAGE until their timeout
-        return _error_response(batch.index, ErrorCode.MESSAGE_TOO_LARGE, error.message)
+    if isinstance(error, CorruptBatch) and error.field == "batch.records":
+        # The checksum was right, so a retry cannot help. Clients would retry CORRUPT_MESSAGE until their timeout.
+        code = ErrorCode.MESSAGE_TOO_LARGE if is_too_large(error) else ErrorCode.INVALID_RECORD
+        return _error_response(batch.index, code, error.message)
     return _error_response(batch.index, code_of(error), error.message)
 
 

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from raftmq.common import rpc_methods
-from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import KeyRequired, RaftmqError
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
@@ -21,7 +20,7 @@ from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.v1 import types_pb2
-from tests.support.kafka.batches import batch_of
+from tests.support.kafka.batches import batch_of, lower_kafka_size_limit
 from tests.support.kafka.connection import Connection
 from tests.support.kafka.simulated import allow, batch, enforce_acls, new_topic, now, one_node
 from tests.support.protocols.simulated import FrontEndCluster
@@ -125,16 +124,17 @@ def test_the_size_limit_applies_to_the_compressed_batch(cluster: FrontEndCluster
 
 
 @pytest.mark.parametrize("codec", ["zstd", "snappy"])
-@pytest.mark.parametrize(("policy", "producer"), [("delete", {}), ("compact", {"id": 7, "epoch": 0, "sequence": 0})])
+@pytest.mark.parametrize("policy", ["delete", "compact"])
+@pytest.mark.parametrize("producer", [{}, {"id": 7, "epoch": 0, "sequence": 0}])
 def test_batch_that_is_too_large_to_decompress_gets_an_error_that_clients_do_not_retry(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, codec: str, policy: str, producer: dict[str, int]
 ) -> None:
-    monkeypatch.setattr(kafka_batch, "RAW_SIZE_MAX", 10_000)
+    lower_kafka_size_limit(monkeypatch, 200_000)
 
     async def scenario() -> None:
         topic = await new_topic(cluster, 1, cleanup_policy=policy)
         async with cluster.kafka_requests(1) as kafka:
-            send(kafka, topic, batch_of(codec, records=[(b"key", bytes(20_000), [])], **producer), 0)
+            send(kafka, topic, batch_of(codec, records=[(b"key", bytes(300_000), [])], **producer), 0)
             assert (await results(kafka))[0].error_code == ErrorCode.MESSAGE_TOO_LARGE
 
     cluster.run(scenario())

@@ -20,7 +20,7 @@ from raftmq.core.records.batch import (
 from raftmq.core.records.column_decoder import first_without_key
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.v1 import types_pb2
-from tests.support.kafka.batches import CODECS, RECORDS, batch_of
+from tests.support.kafka.batches import CODECS, RECORDS, batch_of, lower_kafka_size_limit
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
@@ -152,7 +152,7 @@ def test_fuzzed_kafka_batch_is_decoded_or_rejected(codec):
 
 @pytest.mark.parametrize("codec", ["gzip", "lz4", "zstd", "snappy"])
 def test_decompression_bomb_in_a_kafka_batch_is_rejected(codec, monkeypatch):
-    monkeypatch.setattr(kafka_batch, "RAW_SIZE_MAX", 10_000)
+    lower_kafka_size_limit(monkeypatch, 10_000)
     batch = kafka_batch.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
     with pytest.raises(CorruptBatch, match="decompress"):
         decode_records(batch.header, batch.records)
