@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -9,11 +10,12 @@ from itertools import product
 
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, decode_record_set
+from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX
+from raftmq.core.records.batch_pieces import decode_pieces
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.protobuf_wire import varint
-from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
+from raftmq.errors import NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
 from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import MirrorConnection
@@ -23,6 +25,8 @@ from raftmq.mirror.rpc_helpers import map_concurrently
 from raftmq.mirror.source import MirrorError, RecordSlice, SourceGroup, SourceTopic
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2, types_pb2
+
+_log = logging.getLogger("raftmq.mirror")
 
 FETCH_BYTES_TOTAL = 64 * 1024 * 1024
 """The fetches of all partitions share this many bytes, within the limits of `FETCH_BYTES`."""
@@ -190,34 +194,40 @@ def _queue_position_from_counts(counts: queue_pb2.QueueCounts, end: int) -> Queu
 def _decode_into_slices(
     topic: SourceTopic, partition: int, fetched: broker_pb2.FetchResponse, offset: int
 ) -> Iterator[RecordSlice]:
-    """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large."""
+    """Decode the records of a fetch response from `offset` on, in chunks, because decompressed batches may be large.
+
+    Malformed records are reported, and become a gap.
+    """
     source_slice = RecordSlice(offset)
     size = 0
     for stored in fetched.batches:
         if stored.header.flags & FLAG_CONTROL:
             continue
-        if size >= BATCH_BYTES:
-            yield source_slice
-            source_slice = RecordSlice(source_slice.end)
-            size = 0
-        try:
-            if crc32c(stored.records) != stored.header.crc32c:
-                raise CorruptBatch("the batch's checksum does not match")
-            stored.header.keeps_nulls = True
-            record_set, raw = decode_record_set(stored.header, stored.records)
-        except CorruptBatch as error:
+        if crc32c(stored.records) != stored.header.crc32c:
             raise MirrorError(
                 f"the batch at offset {stored.base_offset} of {topic.name}/{partition} cannot be read in the source: "
-                f"{error.message}",
+                "the batch's checksum does not match",
                 "delete it in the source with 'raftmq topic delete-records', and continue with --skip-deleted",
-            ) from None
-        records = record_set.records[:]
-        for at, record in zip(record_offsets(stored.header, records, stored.base_offset), records, strict=True):
-            if at >= offset:
-                source_slice.offsets.append(at)
-                source_slice.records.append(_encode_source_record(topic, record, stored.append_time_ms))
-                source_slice.end = at + 1
-        source_slice.priority, size = max(source_slice.priority, stored.header.priority), size + len(raw)
+            )
+        stored.header.keeps_nulls = True
+        for piece in decode_pieces(stored.header, stored.records, offset - stored.base_offset):
+            base = stored.base_offset + piece.first
+            if piece.error:
+                last = stored.base_offset + piece.end - 1
+                text = "%s/%d: not copying the malformed records at offsets %d to %d: %s"
+                _log.warning(text, topic.name, partition, base, last, piece.error)
+                continue
+            if size >= BATCH_BYTES:
+                yield source_slice
+                source_slice = RecordSlice(source_slice.end)
+                size = 0
+            records = piece.record_set.records[:]
+            for at, record in zip(record_offsets(stored.header, records, base), records, strict=True):
+                if at >= offset:
+                    source_slice.offsets.append(at)
+                    source_slice.records.append(_encode_source_record(topic, record, stored.append_time_ms))
+                    source_slice.end = at + 1
+            source_slice.priority, size = max(source_slice.priority, stored.header.priority), size + len(piece.raw)
     source_slice.end = max(source_slice.end, fetched.next_offset)
     yield source_slice
 

@@ -18,6 +18,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import Seek
 from raftmq.core.records.mirrored_batch import check_mirrored
 from raftmq.errors import MirrorFenced, NoLeader, PreconditionFailed, RaftmqError
+from raftmq.node.broker.batch_checker import BatchChecker
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise
@@ -49,6 +50,7 @@ class MirrorService:
         self._queue_groups = queue_groups
         self._clock = clock
         self._partitions = MirroredPartitions(view, clock)
+        self._batch_checker = BatchChecker()
 
     def entries(self) -> list[MethodHandler]:
         return [
@@ -94,6 +96,7 @@ class MirrorService:
             request.source_end_offset,
             BATCH_BYTES_MAX,
         )
+        await self._batch_checker.check(group, batch)
 
         async def if_admitted(propose: Propose) -> None:
             leader = self._partitions.leader(group)  # no await from here on, so that nothing is proposed in between
