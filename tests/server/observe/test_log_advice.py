@@ -13,7 +13,7 @@ from raftmq.server.observe.log_advice import ADVICE
 pytestmark = pytest.mark.extended
 
 PACKAGE = Path(__file__).parents[3] / "raftmq"
-NO_NODE = ("client", "cli", "chaos", "sim")
+NO_NODE = ("client", "cli", "mirror", "chaos", "sim")
 """What runs elsewhere than in a node."""
 WORDS = {"full": {"partition is full", "queue group is full"}}
 """The possible values of each variable that selects an event at its logging call."""
