@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import partial
+from itertools import count
 
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.shared_state import Context
@@ -18,7 +19,8 @@ from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 
 GROUP = "movers"
 EXCHANGE = "again"
-PAUSE_S = 0.01
+PAUSE_S, PAUSE_FACTOR = 0.01, 1.01
+"""The pause between moves grows, so that a long run has only a few hundred of them."""
 MESSAGES = 4
 """The number of messages in each cycle."""
 
@@ -53,14 +55,14 @@ class MovingMessages:
 
     async def keep_moving(self, task: ClientTask) -> None:
         queues = task.client.queues
-        while True:
+        for step in count():
             with self._context.tolerating_errors():
                 for topic in _VALUES:
                     for message in await queues.receive(topic, GROUP, task.rng.randint(1, MESSAGES)):
                         await queues.settle(topic, GROUP, [message.token], "park")
                         self._context.counts["messages moved beside a backup"] += 1
                 await queues.move_back("failed", GROUP, max_messages=task.rng.randint(1, MESSAGES))
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(PAUSE_S * PAUSE_FACTOR**step)
 
     def has_given_up_records(self) -> bool:
         histories = self._context.cluster.checker.histories
