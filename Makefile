@@ -1,12 +1,12 @@
 # Development tasks. Start with `make demo` and `make test`; `make help` lists all targets.
 
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 DEMO_STAMP := $(VENV)/.demo-installed
 LOCK := constraints.txt
-UV := uv==0.14.0
+UV := uv==0.14.1
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(LOCK)
 PROTOS := $(shell find proto -name '*.proto')
 
@@ -22,8 +22,8 @@ help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' || { \
-		echo "raftmq needs Python 3.11 to 3.14; '$(PYTHON)' is $$($(PYTHON) -V). Try: make PYTHON=python3.12 ..." >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))' || { \
+		echo "raftmq needs Python 3.14, because rocksdict has no build for 3.15. Install it, or name it: make PYTHON=PATH ..." >&2; exit 1; }
 	@echo "Creating the virtual environment $(VENV)." >&2
 	@$(PYTHON) -m venv $(VENV)
 
@@ -46,7 +46,7 @@ $(STAMP): pyproject.toml $(LOCK) | $(BIN)/pip
 .PHONY: lock
 lock: | $(BIN)/pip ## Update constraints.txt after a change to the dependencies; UPGRADE=1 takes the newest versions
 	@$(INSTALL) $(UV)
-	@$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate --no-emit-package raftmq \
+	@$(BIN)/uv pip compile --quiet --universal --python-version 3.14 --all-extras --no-annotate --no-emit-package raftmq \
 		--custom-compile-command 'make lock' $(if $(UPGRADE),--upgrade) --output-file $(LOCK) pyproject.toml
 
 demo: $(DEMO_STAMP) ## Stream 336,776 real flights through three nodes, kill one, and verify the result

@@ -1,4 +1,4 @@
-"""The zstd codec through Python's ``compression.zstd`` or its backport, for the distribution ``raftmq-client``.
+"""The zstd codec through Python's ``compression.zstd``, for the distribution ``raftmq-client``.
 
 ``zstd_zstandard`` documents the functions. Its library alone would be half of the client's size.
 """
@@ -6,11 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-
-try:
-    from compression import zstd  # Python 3.14 and later
-except ModuleNotFoundError:
-    from backports import zstd
+from compression import zstd
 
 Error = zstd.ZstdError
 _MAGIC = b"\x28\xb5\x2f\xfd"
