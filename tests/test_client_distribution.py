@@ -26,8 +26,6 @@ SHIPPED = [
     for path in CLIENT["tool"]["hatch"]["build"]["targets"]["wheel"]["force-include"]
 ]
 DISTRIBUTIONS = {
-    "backports": {"backports.zstd"},
-    "compression": set(),  # in the standard library since Python 3.14
     "google": {"protobuf", "googleapis-common-protos"},
     "google_crc32c": {"google-crc32c"},
     "grpc": {"grpcio"},

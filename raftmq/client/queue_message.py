@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Sequence
 from functools import wraps
 from types import TracebackType
@@ -73,11 +72,7 @@ def _remember_settlement_call(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
         )  # no reference to the message: see `__del__`
         return method(message, *args, **kwargs)
 
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(call)
-    else:  # for mocks of a message
-        call._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
-    return call
+    return inspect.markcoroutinefunction(call)
 
 
 class QueueMessage:

@@ -112,8 +112,7 @@ class LoopAffinity:
     def is_outside_loop(self) -> bool:
         """Return whether the caller certainly runs outside the object's event loop, so that `check` would raise.
 
-        This is cheap enough to call per record, whereas ``get_running_loop`` makes a system call before Python 3.12. It
-        misses another loop in the same thread.
+        This is cheap enough to call per record, but misses another loop in the same thread.
         """
         return self._thread != threading.get_ident() or _ForkState.is_child
 

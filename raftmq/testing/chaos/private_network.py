@@ -6,7 +6,6 @@ run's last process ends. `run_tool` refuses to work anywhere else, so the machin
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shutil
 import subprocess
@@ -15,8 +14,6 @@ from pathlib import Path
 NEEDS = "this fault needs Linux with nftables and iproute2, and either root or unprivileged user namespaces"
 NOT_ENTERED = "this fault needs a private network namespace, which only 'raftmq chaos run' creates"
 MTU_BYTES = 1500
-_CLONE_NEWUSER = 0x1000_0000
-_CLONE_NEWNET = 0x4000_0000
 
 _created: set[Path] = set()
 
@@ -48,9 +45,10 @@ def _unshare() -> None:
     """Create the namespace. An ordinary user must also become root of a new user namespace to configure it."""
     user = os.geteuid()
     group = os.getegid()
-    libc = ctypes.CDLL(None, use_errno=True)  # os.unshare needs Python 3.12
-    if libc.unshare(_CLONE_NEWNET | (_CLONE_NEWUSER if user else 0)):
-        raise OSError(f"a network namespace cannot be created: {os.strerror(ctypes.get_errno())}")
+    try:
+        os.unshare(os.CLONE_NEWNET | (os.CLONE_NEWUSER if user else 0))
+    except OSError as error:
+        raise OSError(f"a network namespace cannot be created: {error.strerror}") from None
     if user:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"0 {user} 1")

@@ -23,7 +23,7 @@ from tests.support.steps import TracedCall, describe, total_steps, tracing
 
 pytestmark = pytest.mark.extended
 
-BOUNDS = {False: (91_000, 2.1, 2.1), True: (70_000, 1.1, 1.1)}
+BOUNDS = {False: (88_500, 2.1, 2.1), True: (65_000, 1.1, 1.1)}
 """The steps of all nodes, and the writes and syncs of each, by whether the nodes are loaded. They are at most 5 % above
 the present counts. Lower them when the path gets shorter."""
 MESSAGES = 10
@@ -56,7 +56,6 @@ async def trace_messages(cluster: FrontEndCluster, disk: Counter[str]) -> list[T
     return calls
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
 @pytest.mark.parametrize("is_loaded", BOUNDS)
 def test_one_amqp_message_stays_within_its_budget_of_bytecode_steps_disk_writes_and_syncs(
     monkeypatch, is_loaded

@@ -18,7 +18,7 @@ from tests.support.steps import describe, total_steps, tracing
 
 pytestmark = pytest.mark.extended
 
-STEPS_MAX = 870
+STEPS_MAX = 820
 """This is about 10 % above the present count for a message, including its share of the poll."""
 MESSAGES = 1_000
 PREFETCH = 100
@@ -37,7 +37,6 @@ def entries(cluster: FrontEndCluster, topic: str) -> int:
     return max(node.replicas.groups[group].node.last_index for node in nodes)
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
 def test_queue_consumption_stays_within_its_budget_of_bytecode_steps_and_raft_entries(
     cluster: FrontEndCluster, monkeypatch
 ) -> None:

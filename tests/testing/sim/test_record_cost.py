@@ -46,7 +46,6 @@ def trace_records() -> list[list[TracedCall]]:
         return traces
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
 def test_one_record_stays_within_its_budget_of_bytecode_steps(monkeypatch) -> None:
     monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)  # other tests' import turns tracing on
     # The median record is one that no heartbeat and no periodic write has fallen on.

@@ -167,7 +167,7 @@ class LoadContext:
     async def pause(self, seconds: float) -> bool:
         """Sleep for `seconds`. Returns False if the load ends meanwhile."""
         try:
-            async with asyncio.timeout(seconds):  # Python 3.11's wait_for can swallow a cancellation.
+            async with asyncio.timeout(seconds):
                 await self.stopping.wait()
         except TimeoutError:
             return True
