@@ -58,7 +58,7 @@ timeouts:
   # session_timeout_ms: 6000   # a node that is silent for this long is avoided for new replicas and leaders
   # produce_timeout_ms: 30000  # for produce requests that set no timeout
   # transaction_timeout_max_ms: 3600000 # longest timeout that a transaction may ask for
-  # offsets_retention_ms: 604800000 # an empty consumer group expires after this time; 0: never
+  # offsets_retention_ms: null # an empty consumer group expires after this time; null: it keeps its offsets
   # share_record_lock_ms: 30000     # the default lock duration of Kafka share groups
   # downgrade_window_ms: 259200000 # how long upgraded nodes can be downgraded; 0: until an operator ends it
   # consumer_timeout_ms: 0     # how long a queue consumer may hold an unacknowledged message; 0: no limit

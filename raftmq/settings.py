@@ -108,11 +108,13 @@ class TopicSettings(_WithDepth):
     )
     message_id_window_ms: int = setting(
         0, MILLISECONDS, low=1_000, high=7 * 86_400_000, zero_is_default=True,
-        help="How long message ids are kept for deduplication. 0 uses the cluster's default, 10 minutes.",
+        help="How long message ids and processed keys are kept for deduplication. 0 uses the cluster's default, 10 "
+        "minutes.",
     )  # fmt: skip
     message_id_window_count: int = setting(
         0, COUNT, low=1, high=1_000_000, zero_is_default=True,
-        help="How many message ids a partition keeps in memory for deduplication. 0 uses the default, 10,000.",
+        help="How many generated message ids, which libraries use for their own retries, a partition keeps. Other ids "
+        "are not limited in number. 0 uses the default, 10,000.",
     )  # fmt: skip
     max_depth_records: int = setting(
         0, COUNT, since=2, api="depth.max_records", log="depth.max_records",
@@ -187,6 +189,11 @@ class TopicSettings(_WithDepth):
     local_retention_bytes: int = setting(
         0, BYTES, since=14, help="With `tiered`: size to keep on the disks per partition. 0 means no limit."
     )
+    keeps_unfinished: bool = setting(
+        False, BOOL, since=17,
+        help="Whether `retention_ms` spares the messages that a queue has not finished. It is on while the topic has "
+        "the cluster's default retention.",
+    )  # fmt: skip
 
     @property
     def compacts(self) -> bool:
@@ -209,6 +216,7 @@ class MoreTopicSettings(TypedDict, total=False):
     tiered: bool
     local_retention_ms: int
     local_retention_bytes: int
+    keeps_unfinished: bool
 
 
 @dataclass(frozen=True)
@@ -217,8 +225,8 @@ class QueueSettings(_WithDepth):
 
     start: Literal["earliest", "latest"] = setting(
         "earliest", CHOICE, choices=("earliest", "latest"), since=2,
-        help="Where a new queue group starts reading. With `latest`, it gets the records that arrive after the "
-        "partition leaders have learned of the group, which takes about a second.",
+        help="Where a new queue group starts reading. With `latest`, it gets the records that arrive after it was "
+        "created.",
     )  # fmt: skip
     ordered_by_key: bool = setting(
         False, BOOL, choices=("none", "key"), since=2, alterable=False, api="ordering", log="ordering",
@@ -231,8 +239,9 @@ class QueueSettings(_WithDepth):
         "unless it extends the lease.",
     )  # fmt: skip
     attempts_max: int = setting(
-        5, COUNT, high=10_000, since=2,
-        help="Number of failed attempts after which a message is dead-lettered or dropped. 0 means no limit.",
+        25, COUNT, high=10_000, since=2,
+        help="Number of failed attempts after which a message is dead-lettered or dropped. With the default backoff, "
+        "25 attempts take about two and a half hours. 0 means no limit.",
     )  # fmt: skip
     backoff_first_ms: int = setting(
         1_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.first",
@@ -266,11 +275,13 @@ class QueueSettings(_WithDepth):
     retention: Literal["log", "delete_on_ack", "all_groups"] = setting(
         "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"), since=2,
         help="When messages are deleted from the topic. `log`: by the topic's retention. `delete_on_ack`: once all "
-        "queue groups have finished them. `all_groups`: once the consumer groups have read them too.",
+        "queue groups have finished them, and the consumer groups with members have read them. `all_groups`: once the "
+        "consumer groups without members have read them too.",
     )  # fmt: skip
     processed_keys_max: int = setting(
         10_000, COUNT, low=1, high=_KEYS_MAX, since=2,
-        help="Number of idempotency keys of processed messages that each partition remembers for deduplication.",
+        help="Number of processed keys that each partition remembers beyond the topic's `message_id_window_ms`. Within "
+        "that time, it remembers all.",
     )  # fmt: skip
     breaker_failures: int = setting(
         0, COUNT, high=_KEYS_MAX, since=2,

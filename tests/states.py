@@ -34,7 +34,7 @@ from raftmq.node.io_interfaces import StateKind
 Machine = TypeVar("Machine", bound=LogMachine)
 
 _CACHES: dict[type, set[str]] = {
-    PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "prioritized_below", "is_busy"},
+    PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "is_busy"},
     BatchMetadata: {"encoded"},
     GroupsMachine: {"_dirty", "_dirty_offsets", "_dirty_producers", "_taken_index"},
     TransactionsMachine: {"_dirty", "_taken_index"},

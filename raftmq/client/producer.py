@@ -105,7 +105,7 @@ class Producer:
 
         - deliver_at_ms, deliver_after_ms: delay delivery until a time, or by a duration on the cluster's clock.
         - expires_at_ms: do not deliver at or after this time. 0 means never expire.
-        - priority: 0 to 255. Higher priorities are delivered first, among the next 4,096 ready records.
+        - priority: 0 to 255. Higher priorities are delivered first, among the oldest 1,048,576 ready records.
 
         Cancelling this call, for example with ``asyncio.timeout``, does not withdraw a buffered record. It is still
         stored once the cluster accepts it, unless the producer's `delivery_timeout_ms` expires first. If your

@@ -32,6 +32,7 @@ from raftmq.client.tracing import trace_send, with_context
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
+from raftmq.core.records.batch import generated_id
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
@@ -227,6 +228,7 @@ class Requester:
         if self._reply_reader_task.done():
             raise self._closed_error()
         correlation_id = uuid4().hex
+        message_id = generated_id(correlation_id)
         reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
         record = NewRecord(value, key, [*with_context(headers), *reply_headers])
         reply: asyncio.Future[ConsumedRecord] = asyncio.get_running_loop().create_future()
@@ -234,7 +236,7 @@ class Requester:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if topic:
-                    await self._client.send_once(topic, [record], message_id=correlation_id, timeout_ms=timeout_ms)
+                    await self._client.send_once(topic, [record], message_id=message_id, timeout_ms=timeout_ms)
                 else:
                     await self._client.publish_batch(
                         exchange,
@@ -242,7 +244,7 @@ class Requester:
                         routing_key=routing_key,
                         headers=record.headers,
                         mandatory=True,
-                        message_id=correlation_id,
+                        message_id=message_id,
                         timeout_ms=timeout_ms,
                     )
                 return await reply
@@ -306,7 +308,7 @@ class PublishingClient:
 
         This is for applications that keep no state between runs. Repeating the call with the same records and id, from
         any process, returns the original receipts with `duplicate` set. Partitions remember ids within the topic's
-        ``message_id_window_ms`` and ``message_id_window_count``. A `Producer` needs no such ids.
+        ``message_id_window_ms``. A `Producer` needs no such ids.
 
         Records go to the partitions of their keys. All records without a key go to `partition`, or to one derived from
         the id. A call takes up to 10,000 records. Each partition appends its records atomically, but some partitions
@@ -423,7 +425,7 @@ class PublishingClient:
                 records=[record_to_proto(with_routing_key(record, routing_key), clock) for record in sent],
                 mandatory=mandatory,
                 acks=acks.value,
-                message_id=message_id or uuid4().hex,
+                message_id=message_id or generated_id(uuid4().hex),
                 min_metadata_version=self.exchanges.version,
             )
             published = await _ExchangePublish(_IdempotentRetrier(self._router, timeout_ms), request).run()
@@ -467,7 +469,7 @@ class PublishingClient:
         Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
         topic, record = reply_record(request, value, headers)
-        [receipt] = await self.send_once(topic, [record], message_id=uuid4().hex, timeout_ms=timeout_ms)
+        [receipt] = await self.send_once(topic, [record], message_id=generated_id(uuid4().hex), timeout_ms=timeout_ms)
         return receipt
 
 

@@ -201,8 +201,9 @@ class Timeouts(Model):
     """The default timeout of a produce request."""
     transaction_timeout_max_ms: Annotated[int, Field(ge=60_000, le=TRANSACTION_TIMEOUT_MAX_MS)] = 3_600_000
     """The longest timeout that a transaction may ask for, by default one hour."""
-    offsets_retention_ms: Annotated[int, Field(ge=0)] = 7 * 86_400_000
-    """An empty consumer group or share group expires after this long without use, by default 7 days. 0 means never."""
+    offsets_retention_ms: Annotated[int, Field(ge=0)] | None = None
+    """An empty consumer group or share group expires after this long without use, and 0 means never. By default, a
+    group keeps its offsets for as long as its topics exist."""
     share_record_lock_ms: Annotated[int, Field(ge=1_000, le=43_200_000)] = 30_000
     """The lock duration that a Kafka share group gets for a new topic, unless it sets its own."""
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000

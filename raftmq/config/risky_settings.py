@@ -180,7 +180,7 @@ def _timeout_warnings(timeouts: Timeouts) -> Iterator[str]:
             f"timeouts.produce_timeout_ms: an election may take {2 * election} ms: produce gives up before there is a "
             "new leader"
         )
-    if 0 < timeouts.offsets_retention_ms < WEEKEND_MS:
+    if 0 < (timeouts.offsets_retention_ms or 0) < WEEKEND_MS:
         yield (
             "timeouts.offsets_retention_ms: a consumer group that is idle over a weekend loses its committed offsets"
         )

@@ -84,7 +84,7 @@ def register_services(
         *VirtualHostMethods(view, dispatcher).entries(),
         *ClusterService(view, store, nodes, health, security).entries(),
         *OperationService(view, operations, recovery, repairer).entries(),
-        *queue_groups.entries(),
+        *queue_groups.entries(dispatcher),
         *PolicyMethods(view, rollout).entries(),
         *SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
         *QueueAdminMethods(view, queue_groups).entries(),

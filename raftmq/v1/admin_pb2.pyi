@@ -55,6 +55,7 @@ class CreateTopicRequest(_message.Message):
     TIERED_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_UNFINISHED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with
     "__raftmq" are reserved. The name may begin with the prefix of a virtual host, such as "live~".
@@ -115,6 +116,10 @@ class CreateTopicRequest(_message.Message):
     cluster version 14, and excludes compaction.
     """
     local_retention_bytes: _builtins.int
+    keeps_unfinished: _builtins.bool
+    """Whether `retention` spares the messages that a queue has not finished. A topic that takes the
+    cluster's default retention always does. It needs cluster version 17.
+    """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """How long to wait for leaders; unset: 10 s."""
@@ -210,10 +215,11 @@ class CreateTopicRequest(_message.Message):
         tiered: _builtins.bool | None = ...,
         local_retention: _duration_pb2.Duration | None = ...,
         local_retention_bytes: _builtins.int = ...,
+        keeps_unfinished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "_tiered", b"_tiered", "delete_retention", b"delete_retention", "depth", b"depth", "local_retention", b"local_retention", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "tiered", b"tiered", "timeout", b"timeout", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "despite_absent_nodes", b"despite_absent_nodes", "kafka_settings", b"kafka_settings", "leader_node_id", b"leader_node_id", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "despite_absent_nodes", b"despite_absent_nodes", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "leader_node_id", b"leader_node_id", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
@@ -410,6 +416,7 @@ class AlterTopicRequest(_message.Message):
     TIERED_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_UNFINISHED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     min_in_sync_replicas: _builtins.int
     max_batch_bytes: _builtins.int
@@ -441,6 +448,8 @@ class AlterTopicRequest(_message.Message):
     tiered: _builtins.bool
     """Turning this off stops uploads. Records in the object store stay readable."""
     local_retention_bytes: _builtins.int
+    keeps_unfinished: _builtins.bool
+    """If this is unset, a change of `retention` turns it off."""
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
         """Shortening it removes records that are too old then; nothing brings them back."""
@@ -497,10 +506,11 @@ class AlterTopicRequest(_message.Message):
         tiered: _builtins.bool | None = ...,
         local_retention: _duration_pb2.Duration | None = ...,
         local_retention_bytes: _builtins.int | None = ...,
+        keeps_unfinished: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused", b"unused"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "amqp_settings", b"amqp_settings", "assignments", b"assignments", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -508,6 +518,8 @@ class AlterTopicRequest(_message.Message):
     _WhichOneofArgType__cleanup_policy: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
     _WhichOneofArgType__kafka_settings: _TypeAlias = _typing.Literal["_kafka_settings", b"_kafka_settings"]  # noqa: Y015
+    _WhichOneofReturnType__keeps_unfinished: _TypeAlias = _typing.Literal["keeps_unfinished"]  # noqa: Y015
+    _WhichOneofArgType__keeps_unfinished: _TypeAlias = _typing.Literal["_keeps_unfinished", b"_keeps_unfinished"]  # noqa: Y015
     _WhichOneofReturnType__local_retention_bytes: _TypeAlias = _typing.Literal["local_retention_bytes"]  # noqa: Y015
     _WhichOneofArgType__local_retention_bytes: _TypeAlias = _typing.Literal["_local_retention_bytes", b"_local_retention_bytes"]  # noqa: Y015
     _WhichOneofReturnType__max_batch_bytes: _TypeAlias = _typing.Literal["max_batch_bytes"]  # noqa: Y015
@@ -534,6 +546,8 @@ class AlterTopicRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cleanup_policy) -> _WhichOneofReturnType__cleanup_policy | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_settings) -> _WhichOneofReturnType__kafka_settings | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keeps_unfinished) -> _WhichOneofReturnType__keeps_unfinished | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_bytes) -> _WhichOneofReturnType__local_retention_bytes | None: ...
     @_typing.overload

@@ -152,9 +152,10 @@ class ProduceRequest(_message.Message):
     message_id: _builtins.str
     """A deduplication id for plain records, 1 to 256 bytes. If the same records are sent again with
     it, they are not appended, and the original receipt is returned with `duplicate` set. Different
-    records with the same id fail with INVALID_ARGUMENT. Each partition remembers a limited number
-    of ids for a limited time (`TopicInfo.message_id_window`). Without a key or partition, the id
-    selects the partition. A batch carries its id in its header instead.
+    records with the same id fail with INVALID_ARGUMENT. Each partition remembers every id for
+    `TopicInfo.message_id_window`. An id that only guards the retries of one call should begin with
+    "raftmq:", because only the newest `message_id_window_count` of those take memory. Without a key
+    or partition, the id selects the partition. A batch carries its id in its header instead.
     """
     resume_sequence: _builtins.bool
     """Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
@@ -1247,6 +1248,7 @@ class TopicInfo(_message.Message):
     TIERED_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_UNFINISHED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.int
     replication_factor: _builtins.int
@@ -1280,6 +1282,8 @@ class TopicInfo(_message.Message):
     tiered: _builtins.bool
     """As in CreateTopicRequest."""
     local_retention_bytes: _builtins.int
+    keeps_unfinished: _builtins.bool
+    """Whether `retention` spares the messages that a queue has not finished."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
     @_builtins.property
@@ -1337,10 +1341,11 @@ class TopicInfo(_message.Message):
         tiered: _builtins.bool = ...,
         local_retention: _duration_pb2.Duration | None = ...,
         local_retention_bytes: _builtins.int = ...,
+        keeps_unfinished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "local_retention", b"local_retention", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "has_chosen_replicas", b"has_chosen_replicas", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "has_chosen_replicas", b"has_chosen_replicas", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015

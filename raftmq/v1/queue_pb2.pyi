@@ -297,7 +297,7 @@ class QueueGroupSettings(_message.Message):
     ordering: Global___QueueOrdering.ValueType
     """Cannot be altered."""
     attempts_max: _builtins.int
-    """Number of failures after which `at_end` applies, at most 10,000. The default is 5, and 0 means
+    """Number of failures after which `at_end` applies, at most 10,000. The default is 25, and 0 means
     no limit.
     """
     at_end: Global___AtEnd.ValueType
@@ -313,7 +313,9 @@ class QueueGroupSettings(_message.Message):
     """
     retention: Global___QueueRetention.ValueType
     processed_keys_max: _builtins.int
-    """How many processed keys (Ack) each partition remembers; unset: 10,000. 1 to 1,000,000."""
+    """How many processed keys (Ack) each partition remembers beyond the topic's `message_id_window`;
+    unset: 10,000. 1 to 1,000,000.
+    """
     breaker_failures: _builtins.int
     """Number of consecutive failures that opens a partition's circuit breaker, or 0 to disable it.
     The partition then delivers nothing for `breaker_pause`, and after that one message at a time

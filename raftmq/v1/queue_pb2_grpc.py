@@ -320,7 +320,9 @@ class QueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SeekGroup(self, request, context):
-        """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten.
+        """Resets the group to an offset or a time. Its leases end. Parked messages before the position
+        stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+        FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -121,7 +121,10 @@ class QueueStub:
     stay, and so do the records.
     """
     SeekGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]
-    """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
+    """Resets the group to an offset or a time. Its leases end. Parked messages before the position
+    stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+    FAILED_PRECONDITION.
+    """
     ResumeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]
     """Closes the circuit breaker in every partition, before its pause is over."""
     CancelScheduled: _grpc.UnaryUnaryMultiCallable[_queue_pb2.CancelScheduledRequest, _queue_pb2.CancelScheduledResponse]
@@ -230,7 +233,10 @@ class QueueAsyncStub(QueueStub):
     stay, and so do the records.
     """
     SeekGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]  # type: ignore[assignment]
-    """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
+    """Resets the group to an offset or a time. Its leases end. Parked messages before the position
+    stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+    FAILED_PRECONDITION.
+    """
     ResumeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]  # type: ignore[assignment]
     """Closes the circuit breaker in every partition, before its pause is over."""
     CancelScheduled: _aio.UnaryUnaryMultiCallable[_queue_pb2.CancelScheduledRequest, _queue_pb2.CancelScheduledResponse]  # type: ignore[assignment]
@@ -444,7 +450,10 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.SeekGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.SeekGroupResponse, _abc.Awaitable[_queue_pb2.SeekGroupResponse]]:
-        """Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten."""
+        """Resets the group to an offset or a time. Its leases end. Parked messages before the position
+        stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+        FAILED_PRECONDITION.
+        """
 
     @_abc_1.abstractmethod
     def ResumeGroup(

@@ -519,7 +519,9 @@ def seek(
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> Work:
-    """Make a queue group deliver from a given offset or time. This ends its leases and discards its dead letters.
+    """Make a queue group deliver from a given offset or time. This ends its leases.
+
+    Dead letters from before the position stay, and later ones are delivered again.
 
     Asks for confirmation unless --yes is given.
     """

@@ -4,13 +4,12 @@ records.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from types import MappingProxyType
+from collections.abc import Collection, Iterable, Iterator
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Offset
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
 
 LEFT = Offset(2**63 - 1)
 """The position of a group that no longer reads a partition. It never lags."""
@@ -30,6 +29,8 @@ class ConsumerProgress:
     """The same as `lowest`, except that groups that now read other topics count as `LEFT`. None if it equals
     `lowest`.
     """
+    needed_by_members: Offset | None = None
+    """The same as `lowest`, among the groups whose members read the partition. It is 0 if one has committed nothing."""
 
     @property
     def slowest_offset(self) -> Offset | None:
@@ -38,33 +39,37 @@ class ConsumerProgress:
 
 
 NOBODY = ConsumerProgress()
+_AWAITED = ConsumerProgress(is_awaited=True, needed_by_members=Offset(0))
 
 
 def progress_by_partition(
-    groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
+    groups: Iterable[ConsumerGroup], topic_ids: Collection[int], topics: Iterable[TopicMetadata] = ()
 ) -> dict[TopicPartition, ConsumerProgress]:
     """Return a summary of consumer group progress for each partition of the given topics.
 
     Only partitions that a group reads or has an offset in are included.
 
-    `names` maps topic ids to names. Without it, no group counts as having left a topic.
+    `topics` has the names and partitions of those topics. Without it, no group counts as having left a topic, and
+    Kafka's classic groups count only where they have offsets.
     """
     consumers: dict[TopicPartition, ConsumerProgress] = {}
+    topics = list(topics)
     for group in sorted(groups, key=lambda group: group.name):
-        left = {at for at in topic_ids if at in names and group.size and not group.uses_topic(at, names[at])}
+        read = [topic for topic in topics if group.uses_topic(topic.topic_id, topic.name)] if group.size else topics
+        left = {topic.topic_id for topic in topics} - {topic.topic_id for topic in read}
         for key, offset in _lowest_offsets(group):
             if key.topic_id in topic_ids:
                 group_consumers = (
                     ConsumerProgress(offset, slowest=LEFT)
                     if key.topic_id in left
-                    else ConsumerProgress(offset, False, group.name)
+                    else ConsumerProgress(offset, False, group.name, needed_by_members=offset if group.size else None)
                 )
                 consumers[key] = merge_progress(consumers.get(key, NOBODY), group_consumers)
-        for topic in group.facts.values():
+        for topic in read if group.classic is not None and group.size else group.facts.values():
             if topic.topic_id in topic_ids:
                 for key in topic.all_partitions():
                     if key not in group.offsets and key not in group.pending:
-                        consumers[key] = merge_progress(consumers.get(key, NOBODY), ConsumerProgress(is_awaited=True))
+                        consumers[key] = merge_progress(consumers.get(key, NOBODY), _AWAITED)
     return consumers
 
 
@@ -79,8 +84,13 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
 
 def merge_progress(first: ConsumerProgress, other: ConsumerProgress) -> ConsumerProgress:
     """Merge two summaries of consumer group progress in one partition, from two groups or two coordinators."""
-    lowest = min((consumers.lowest for consumers in (first, other) if consumers.lowest is not None), default=None)
+    lowest = _lower(first.lowest, other.lowest)
     behind = [consumers for consumers in (first, other) if consumers.slowest_offset is not None]
     last = min(behind, key=lambda consumers: consumers.slowest_offset or 0, default=NOBODY)
     slowest = None if last.slowest_offset == lowest else last.slowest_offset
-    return ConsumerProgress(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest)
+    needed = _lower(first.needed_by_members, other.needed_by_members)
+    return ConsumerProgress(lowest, first.is_awaited or other.is_awaited, last.lowest_group, slowest, needed)
+
+
+def _lower(first: Offset | None, other: Offset | None) -> Offset | None:
+    return min((offset for offset in (first, other) if offset is not None), default=None)

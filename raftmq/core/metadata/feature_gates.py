@@ -153,6 +153,8 @@ GROUP_KINDS = QUEUE_GROUP_KINDS  # groups may have the kind "share", leaders may
 GROUP_COLONS = 16  # the names of queue groups may contain ":", which older nodes reject in requests
 ASSIGNOR_VOTES = 16  # coordinators may propose commands of version 9, and store each member's choice of assignor
 FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commits that never rewind a classic group
+WHOLE_LOGS = 17  # groups follow ``queues.settings.WHOLE_LOG_RULES``, and a seek may keep their dead letters
+WHOLE_WINDOWS = 17  # leaders may propose deduplication windows whose count limits only generated ids
 DURABLE_AUTO_DELETE = 17  # durable AMQP queues may be auto-delete queues, which older nodes would never delete
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

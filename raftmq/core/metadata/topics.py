@@ -28,6 +28,7 @@ from raftmq.core.metadata.events import (
     TopicCreated,
     TopicDeleted,
 )
+from raftmq.core.metadata.feature_gates import NEW_CLUSTER
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.min_in_sync import drop_stale_requested_value
 from raftmq.core.metadata.placement import (
@@ -71,7 +72,7 @@ class TopicPolicy:
     """The default for topics created without this setting and without a replication factor. 0 means a majority."""
     max_batch_bytes: int = 1024 * 1024
     retention_ms: int = 0
-    """The retention of plain topics that are created without one; see ``CreateTopic.takes_default_retention``."""
+    """The retention of topics that are created without one; see ``CreateTopic.takes_default_retention``."""
     message_id_window_ms: int = 10 * 60 * 1000
     message_id_window_count: int = 10_000
     partitions_max: int = 10_000
@@ -101,11 +102,11 @@ class CreateTopic:
 
     @property
     def takes_default_retention(self) -> bool:
-        """Whether the cluster's default retention applies. It never does to a queue, which would lose messages that
-        nobody has received, nor to a compacted topic."""
+        """Whether the cluster's default retention applies. It does not to a compacted topic, nor to a queue of AMQP or
+        SQS, which has its protocol's rules."""
         settings = self.settings
-        is_queue = self.queue_groups or settings.amqp_settings or settings.sqs_settings
-        return not (self.states_retention or settings.retention_ms or is_queue) and settings.cleanup_policy == "delete"
+        is_decided = self.states_retention or settings.retention_ms or settings.amqp_settings or settings.sqs_settings
+        return not is_decided and settings.cleanup_policy == "delete"
 
 
 @frozen
@@ -154,8 +155,11 @@ def create_topic(
         )
     is_default = not request.replication_factor
     settings = with_defaults(request.settings, policy, replicas, policy.min_in_sync_replicas if is_default else 0)
-    if request.takes_default_retention:
-        settings = replace(settings, retention_ms=policy.retention_ms)
+    if request.takes_default_retention and policy.retention_ms:
+        if not NEW_CLUSTER < image.cluster_version < TOPIC_SETTINGS["keeps_unfinished"].since:
+            settings = replace(settings, retention_ms=policy.retention_ms, keeps_unfinished=True)
+        elif not request.queue_groups:
+            settings = replace(settings, retention_ms=policy.retention_ms)
     if len(image.topics) >= policy.topics_total_max:
         raise PreconditionFailed(
             f"the cluster has {len(image.topics)} topics and allows no more: delete some, or raise limits.max_topics",
@@ -252,6 +256,8 @@ def alter_topic(
             field="replication_factor",
         )
     changes: dict[str, Any] = {**request.changes}
+    if changes.get("retention_ms", topic.settings.retention_ms) != topic.settings.retention_ms:
+        changes.setdefault("keeps_unfinished", False)  # it is no longer the default, but somebody's choice
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     if "min_in_sync_replicas" in changes and "kafka_settings" not in changes:
         settings = drop_stale_requested_value(settings, changes["min_in_sync_replicas"])

@@ -27,7 +27,7 @@ from raftmq.core.partition.queues.commands import (
     Settle,
     Sweep,
 )
-from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, WHOLE_LOG_RULES, QueueSettings
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX
 from raftmq.core.records.manifest import RemoteSegment
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
@@ -74,7 +74,11 @@ TIER_VERSION = 13
 """Every `TierCommand`. They follow only from the topic setting `tiered`, which needs cluster version 14."""
 SHARE_VERSION = 14
 """Queue commands that configure a share group. They follow only from the setting `kind`, of cluster version 16."""
-NEWEST_VERSION = SHARE_VERSION
+WHOLE_LOG_VERSION = 15
+"""Queue commands that need ``queues.settings.WHOLE_LOG_RULES`` or keep dead letters in a seek, and deduplication
+windows that count only generated ids. Allowed from cluster version 17 on.
+"""
+NEWEST_VERSION = WHOLE_LOG_VERSION
 
 
 @frozen
@@ -215,6 +219,8 @@ def required_entry_version(command: PartitionCommand) -> int:
         return COMPACT_COMMAND_VERSION
     if isinstance(command, TierCommand):
         return TIER_VERSION
+    if isinstance(command, DeduplicationWindowCommand) and command.window.counts_only_generated:
+        return WHOLE_LOG_VERSION
     if isinstance(command, PageStateCommand):
         return PAGE_VERSION
     if isinstance(command, DemoteCommand | MirrorDivergenceCommand) or (
@@ -240,6 +246,8 @@ def _version_of_op(op: QueueOp) -> int:
             return _version_of_settings(op.settings)
         case Sweep():
             return DUE_VERSION if op.keep_bytes or op.due_by_ms else SWEEP_VERSION
+        case Seek(keeps_dead_letters=True):
+            return WHOLE_LOG_VERSION
         case Seek():
             return DUE_VERSION if op.forgets_ids else QUEUE_VERSION
         case ChangeLeaseDeadline():
@@ -257,6 +265,8 @@ def _version_of_op(op: QueueOp) -> int:
 
 
 def _version_of_settings(settings: QueueSettings) -> int:
+    if settings.rules >= WHOLE_LOG_RULES:
+        return WHOLE_LOG_VERSION
     if settings.is_share:
         return SHARE_VERSION
     if settings.rules >= DUE_RULES or settings.early_key_retries or settings.dead_letter_on_receive:

@@ -17,8 +17,8 @@ equal whenever these offsets are.
 
 - The last stable offset. Below it, every transaction is finally decided: aborted records never enter a segment, and
   committed ones do.
-- The first record that a queue group needs. Queue groups read only the log (``queues.state_machine``), and start no
-  earlier than the target. Share groups are the exception: like consumers, they read the segment too.
+- The first record that a queue group needs. A group that starts before the target reads the segment, like a consumer,
+  and the target rests until the group has passed it. Share groups never hold it back.
 
 A command that exceeds these bounds, or that would lower the target, is ignored entirely. The leader then computes a new
 one.

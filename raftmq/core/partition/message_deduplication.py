@@ -8,6 +8,9 @@ bounded by count and by age::
     by count           `--- newest `count` ---'
     by age         `-- of the last `age_ms` --'     both must hold: here c to g are remembered
 
+From cluster version 17 on, the count limits only the ids that libraries generate for their own retries
+(``batch.GENERATED_ID_PREFIX``). Those then have a table of their own, and all other ids last for the whole age.
+
 Age is measured in *log ticks*, the milliseconds during which the partition had a leader, so a time without a leader
 cannot make a retry too late. The window itself is set through the log (``commands.DeduplicationWindowCommand``), so all
 replicas agree on it at every entry.
@@ -49,6 +52,7 @@ from raftmq.core.partition.producer_state import (
     ProducerTable,
     SentBatch,
 )
+from raftmq.core.records.batch import GENERATED_ID_PREFIX
 from raftmq.errors import InvalidArgument
 
 
@@ -60,7 +64,23 @@ class Window:
     """Only this many of the newest ids are remembered."""
     age_ms: int
     """An id is remembered for at most this many milliseconds of log ticks."""
+    counts_only_generated: bool = False
+    """Whether generated ids are kept apart, and `count` applies to them alone."""
 
+    def for_generated_ids(self) -> Window:
+        return Window(self.count, self.age_ms)
+
+    def first_number(self, total: int) -> int:
+        """Return the number of the oldest id that the count allows, in a table that has had `total` ids."""
+        return 0 if self.counts_only_generated else total - self.count
+
+    def keeps_apart(self, message_id: str) -> bool:
+        """Return whether a new batch with this id belongs in the table of generated ids."""
+        return self.counts_only_generated and message_id.startswith(GENERATED_ID_PREFIX)
+
+
+GENERATED_FROM = 1 << 47
+"""The number of the first id in the table of generated ids, so that the rows of the two tables have different keys."""
 
 DEFAULT_WINDOW = Window(10_000, 10 * 60 * 1000)
 """The window until the log sets another. Never change it: replicas of different versions must decide alike."""
@@ -181,7 +201,7 @@ class MessageIdTable(_MessageIds):
         not in a page.
         """
         if self.pages.end:
-            self.pages.forget(max(self.floor, self.total - self.window.count), log_tick - self.window.age_ms)
+            self.pages.forget(max(self.floor, self.window.first_number(self.total)), log_tick - self.window.age_ms)
         gone: list[DeduplicationEntry] = []
         while self._unpaged_batches and not self._is_in_window(self._unpaged_batches[0], log_tick):
             gone.append(self._pop_oldest())
@@ -201,7 +221,7 @@ class MessageIdTable(_MessageIds):
         if self.pages:
             self.floor = max(
                 self.floor,
-                self.total - self.window.count,
+                self.window.first_number(self.total),
                 self.pages.first_number_after_tick(log_tick - self.window.age_ms),
             )
         self.window = window
@@ -226,7 +246,7 @@ class MessageIdTable(_MessageIds):
 
     def _is_in_window(self, batch: DeduplicationEntry, log_tick: int) -> bool:
         window = self.window
-        return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
+        return batch.number >= window.first_number(self.total) and log_tick - batch.log_tick < window.age_ms
 
 
 class MessageIdOverlay(_MessageIds):
@@ -281,7 +301,7 @@ class MessageIdOverlay(_MessageIds):
         before = self.window
         self._expired_below_number = max(
             self._expired_below_number,
-            self._total - before.count,
+            before.first_number(self._total),
             table.pages.first_number_after_tick(log_tick - before.age_ms),
         )
         unpaged = takewhile(lambda batch: not self._is_in_window(batch, log_tick), table)
@@ -308,7 +328,7 @@ class MessageIdOverlay(_MessageIds):
 
     def _is_in_window(self, batch: DeduplicationEntry, log_tick: int) -> bool:
         window = self.window
-        first = max(self._expired_below_number, self._total - window.count)
+        first = max(self._expired_below_number, window.first_number(self._total))
         return batch.number >= first and log_tick - batch.log_tick < window.age_ms
 
 
@@ -318,9 +338,10 @@ class DeduplicationOverlay:
     It has the same contract as ``ProducerOverlay``.
     """
 
-    def __init__(self, producers: ProducerTable, message_ids: MessageIdTable) -> None:
+    def __init__(self, producers: ProducerTable, message_ids: MessageIdTable, generated_ids: MessageIdTable) -> None:
         self._producers = ProducerOverlay(producers)
         self._message_ids = MessageIdOverlay(message_ids)
+        self._generated_ids = MessageIdOverlay(generated_ids)
 
     @property
     def window(self) -> Window:
@@ -332,7 +353,7 @@ class DeduplicationOverlay:
         OutOfOrderSequence, UnknownProducer, InvalidArgument or NotReady if it must be rejected.
         """
         if batch.message_id:
-            original = self._message_ids.find(batch, log_tick)
+            original = self._message_ids.find(batch, log_tick) or self._generated_ids.find(batch, log_tick)
             if original is not None:
                 return Duplicate(original)
             if not batch.transaction:
@@ -341,7 +362,8 @@ class DeduplicationOverlay:
 
     def note_proposed_batch(self, batch: SentBatch, placement: LogPosition) -> None:
         if batch.message_id:
-            self._message_ids.note_proposed_batch(batch, placement)
+            ids = self._generated_ids if self.window.keeps_apart(batch.message_id) else self._message_ids
+            ids.note_proposed_batch(batch, placement)
         self._producers.note_proposed_batch(batch, placement)
 
     def find_original_records(
@@ -378,7 +400,9 @@ class DeduplicationOverlay:
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         self._message_ids.note_window(window, index, log_tick)
+        self._generated_ids.note_window(window.for_generated_ids(), index, log_tick)
 
     def on_applied(self, index: LogIndex) -> None:
         self._producers.on_applied(index)
         self._message_ids.on_applied(index)
+        self._generated_ids.on_applied(index)

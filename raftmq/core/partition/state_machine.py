@@ -11,9 +11,10 @@ each entry with a log tick and a wall-clock time. It never reads records either,
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 
 from google.protobuf.message import DecodeError
 
@@ -23,7 +24,7 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import effective_command
-from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, Window
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, GENERATED_FROM, MessageIdTable, Window
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
 from raftmq.core.partition.named_batch import DeduplicationEntry
@@ -110,7 +111,6 @@ class _DeduplicationFields:
     message_id: str
     transaction: ProducerId
     flags: int
-    priority: int
     sequencing: SequenceCheckMode
 
 
@@ -129,8 +129,11 @@ class PartitionMachine(StateMachine):
         super().__init__()
         self.producers = ProducerTable(producer_expiry_ms)
         self.message_ids = MessageIdTable()
+        self.generated_ids = MessageIdTable(total=GENERATED_FROM)
+        self._has_had_ids = False
         self.transactions = Transactions()
         self.queues = Queues()
+        self.queues.keys_kept_ms = DEFAULT_WINDOW.age_ms
         self.manifest = Manifest()
         self.is_paged = False
         """Whether a ``PageCommand`` was applied."""
@@ -139,10 +142,6 @@ class PartitionMachine(StateMachine):
         """The value of the last ``ComparisonCommand``. It has its own row, because it is large and rarely changes."""
         self.compaction_target: CompactCommand | None = None
         """The compaction target (``partition.compaction``), or None if none was ever set."""
-        self.prioritized_below = 0
-        """The end offset of the newest batch with a priority that this process has applied. It is only a hint for queue
-        leaders: it is not stored, and decides nothing.
-        """
         self._dirty: set[ProducerId] = set()
         self._dirty_ids: dict[int, DeduplicationEntry | None] = {}
         """Changed message ids by number. None marks an id that was forgotten."""
@@ -156,7 +155,7 @@ class PartitionMachine(StateMachine):
 
     @property
     def uncompacted_from(self) -> Offset:
-        """The offset from which the log is not compacted. Among queue groups, only share groups read before it."""
+        """The offset from which the log is not compacted."""
         return (
             self.log_start_offset
             if self.compaction_target is None
@@ -167,25 +166,34 @@ class PartitionMachine(StateMachine):
     def offloaded_manifest(self) -> Manifest | None:
         return self.manifest if self.manifest.next_index else None
 
+    @property
+    def id_tables(self) -> tuple[MessageIdTable, MessageIdTable]:
+        """The tables of message ids, in the order of their numbers."""
+        return self.message_ids, self.generated_ids
+
+    def _id_table_of(self, number: int) -> MessageIdTable:
+        return self.id_tables[number >= GENERATED_FROM]
+
     def _update_queues_log_start(self) -> None:
         self.queues.log_start, self.queues.whole_from = self.log_start_offset, self.uncompacted_from
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the state takes."""
-        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted_history, self.manifest
+        parts = self.producers, *self.id_tables, self.queues, self.transactions.aborted_history, self.manifest
         return sum(part.memory_bytes for part in parts)
 
     def needs_paging(self, at_least: int = PAGE_IDS) -> bool:
         """Return whether the leader should propose a ``PageCommand``. The first one is due when the partition has
         `at_least` message ids, or as many dead letters and held records.
         """
-        has_ids = self.message_ids.can_fill_page if self.is_paged else len(self.message_ids) >= at_least
+        has_ids = any(ids.can_fill_page if self.is_paged else len(ids) >= at_least for ids in self.id_tables)
         return has_ids or self.queues.needs_paging(at_least)
 
-    def has_expired_state(self, log_tick: int) -> bool:
-        """Return whether an entry at this time would free the memory of message ids or producers."""
-        return self.message_ids.has_expired(log_tick) or self.producers.has_expired(log_tick)
+    def has_expired_state(self, log_tick: int, wall_ms: int) -> bool:
+        """Return whether a tick at this time would free the memory of message ids, producers or processed keys."""
+        parts = *self.id_tables, self.producers
+        return any(part.has_expired(log_tick) for part in parts) or self.queues.has_old_keys(wall_ms)
 
     def log_begins(self, offset: Offset) -> None:
         """Record that compaction has moved the start of this replica's log to `offset`.
@@ -203,9 +211,10 @@ class PartitionMachine(StateMachine):
             if kind >= StateKind.QUEUE_GROUP:
                 self.queues.load(kind, key, value)
             elif kind is StateKind.MESSAGE_ID:
-                self.message_ids.load(DeduplicationEntry.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+                (number,) = _MESSAGE_ID_KEY.unpack(key)
+                self._id_table_of(number).load(DeduplicationEntry.decode(number, value))
             elif kind is StateKind.MESSAGE_ID_PAGE:
-                self.message_ids.pages.load(key, value)
+                self._id_table_of(_MESSAGE_ID_KEY.unpack(key)[0] * PAGE_IDS).pages.load(key, value)
             elif kind is StateKind.PRODUCER:
                 producer_id = ProducerId(*_PRODUCER_KEY.unpack(key))
                 if (state := self.producers.load(producer_id, value)) is not None:
@@ -246,7 +255,7 @@ class PartitionMachine(StateMachine):
         # Nothing below can fail.
         if entry.log_tick >= self.producers.due_tick:
             self._dirty.update(self.producers.expire(entry.log_tick, self.is_paged))
-        if self.message_ids.total:
+        if self._has_had_ids:
             self._forget_expired_message_ids(entry.log_tick)
         self.applied_index = entry.index
         self.next_offset = entry.next_offset
@@ -258,7 +267,7 @@ class PartitionMachine(StateMachine):
         self.is_busy = self.queues.reindex_slice()
 
     def take_deleted_ranges(self) -> list[KeyRange]:
-        return self.message_ids.pages.take_ranges() + self.queues.take_ranges()
+        return self.message_ids.pages.take_ranges() + self.generated_ids.pages.take_ranges() + self.queues.take_ranges()
 
     def take_changed_rows(self) -> list[StateRow]:
         """Return the key-value pairs of persisted state that changed since the last call, sorted by (kind, key). They
@@ -282,7 +291,8 @@ class PartitionMachine(StateMachine):
                 (StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if transaction is None else transaction.encode())
             )
         self._dirty_aborted.clear()
-        rows += self.message_ids.pages.take_rows()
+        if self._has_had_ids:
+            rows += self.message_ids.pages.take_rows() + self.generated_ids.pages.take_rows()
         if self.manifest.changed:
             rows += [(StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.take_changed_rows()]
         if self.comparison != self._taken_comparison:
@@ -298,12 +308,16 @@ class PartitionMachine(StateMachine):
         return [
             self._applied_row(),
             *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in states),
-            *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
+            *(
+                (StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode())
+                for named in chain(*self.id_tables)
+            ),
             *(
                 (StateKind.ABORTED, _OFFSET_KEY.pack(transaction.marker), transaction.encode())
                 for transaction in self.transactions
             ),
             *self.message_ids.pages.rows(),
+            *self.generated_ids.pages.rows(),
             *((StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.rows()),
             *([(StateKind.MIRROR_COMPARISON, b"", self.comparison)] if self.comparison else []),
             *self.queues.all_rows(),
@@ -319,17 +333,21 @@ class PartitionMachine(StateMachine):
             log_start_offset=self.log_start_offset,
             raft_start=self.raft_start,
             message_ids=ids.total,
+            generated_ids=self.generated_ids.total - GENERATED_FROM,
             ids_purged_below=ids.purged_below,
             transactions_from=0 if self.transactions.began is None else self.transactions.began + 1,
         )
         if ids.window != DEFAULT_WINDOW:
-            applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
+            window = applied.window
+            window.count, window.age_ms = ids.window.count, ids.window.age_ms
+            window.counts_only_generated = ids.window.counts_only_generated
         if self.compaction_target is not None:
             applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
         if self.is_paged:
             paging = applied.paging
             queues = self.queues
             paging.queues_below, paging.ids_from, paging.has_orphans = queues.paged_below, ids.floor, queues.has_orphans
+            paging.generated_ids_from = self.generated_ids.floor
         if self.mirror is not NO_MIRROR:
             applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
         if self.manifest.next_index:
@@ -343,8 +361,13 @@ class PartitionMachine(StateMachine):
         self.raft_start = LogIndex(max(1, row.raft_start))
         self.log_tick = row.log_tick
         self.wall_ms = WallMs(row.wall_ms)
-        window = Window(row.window.count, row.window.age_ms) if row.HasField("window") else DEFAULT_WINDOW
+        window = from_message(Window, row.window) if row.HasField("window") else DEFAULT_WINDOW
         self.message_ids = MessageIdTable(window, row.message_ids, row.ids_purged_below, row.paging.ids_from)
+        self.generated_ids = MessageIdTable(
+            window.for_generated_ids(), GENERATED_FROM + row.generated_ids, floor=row.paging.generated_ids_from
+        )
+        self._has_had_ids = bool(row.message_ids or row.generated_ids)
+        self.queues.keys_kept_ms = window.age_ms
         self.transactions.began = Offset(row.transactions_from - 1) if row.transactions_from else None
         self.manifest.load_header(row.manifest)
         self.is_paged = row.HasField("paging")
@@ -390,8 +413,6 @@ class PartitionMachine(StateMachine):
             self._remember_record_ids(batch, entry)
         elif batch.producer_id or batch.message_id or batch.transaction:
             self._record_for_deduplication(batch, entry)
-        if batch.priority:
-            self.prioritized_below = entry.next_offset
         if settles:
             return self.queues.apply(QueueCommand(settles), now, LogBounds(self.uncompacted_from, self.next_offset))
         self.queues.advance_time(now)
@@ -421,8 +442,6 @@ class PartitionMachine(StateMachine):
         )
         if header.flags & FLAG_CONTROL:
             self.transactions.skip_from(entry.base_offset)
-        if header.priority:
-            self.prioritized_below = entry.next_offset
         self.queues.advance_time(Now(entry.log_tick, entry.wall_ms))
 
     def _check_settlements(self, entry: LogEntry) -> tuple[Settle, ...]:
@@ -447,7 +466,7 @@ class PartitionMachine(StateMachine):
         producer_id = batch.producer_id or batch.transaction
         state = self.producers.get(producer_id, entry.log_tick)
         try:
-            original = self.message_ids.find(batch, entry.log_tick) if batch.message_id else None
+            original = self._find_original(batch, entry.log_tick) if batch.message_id else None
             decision = producer_state.decide(state, batch)
         except RaftmqError as error:
             raise poison_entry_error(
@@ -460,14 +479,17 @@ class PartitionMachine(StateMachine):
         placement = _log_position_of(entry)
         if batch.message_id:
             self._forget_expired_message_ids(entry.log_tick)
-            remembered = self.message_ids.remember(batch, placement)
-            self._dirty_ids[remembered.number] = remembered
-            self._page_new_ids(1)
+            ids = self.generated_ids if self.message_ids.window.keeps_apart(batch.message_id) else self.message_ids
+            self._store_new_ids(ids, [ids.remember(batch, placement)])
         if producer_id:
             self.producers.put(producer_id, advance(state, batch, placement))
             self._dirty.add(producer_id)
         if batch.transaction:
             self.transactions.note_batch(batch.transaction, entry.base_offset)
+
+    def _find_original(self, batch: _DeduplicationFields, log_tick: int) -> DeduplicationEntry | None:
+        """A generated id is in the first table if it came before the window began to keep such ids apart."""
+        return self.message_ids.find(batch, log_tick) or self.generated_ids.find(batch, log_tick)
 
     def _remember_record_ids(self, batch: _DeduplicationFields, entry: LogEntry) -> None:
         """Record the per-record ids of a batch for deduplication, after verifying that the leader left out
@@ -488,18 +510,20 @@ class PartitionMachine(StateMachine):
                     entry, f"holds a duplicate record with id {record_id!r}, which the leader should have left out"
                 )
         self._forget_expired_message_ids(entry.log_tick)
-        for remembered in self.message_ids.remember_records(ids, _log_position_of(entry)):
+        self._store_new_ids(self.message_ids, self.message_ids.remember_records(ids, _log_position_of(entry)))
+
+    def _store_new_ids(self, ids: MessageIdTable, new: Sequence[DeduplicationEntry]) -> None:
+        """Give the newest ids of a table rows, and fill the pages that they complete. Older ids are left to
+        ``PageCommand``.
+        """
+        self._has_had_ids = True
+        for remembered in new:
             self._dirty_ids[remembered.number] = remembered
-        self._page_new_ids(len(ids))
+        if (completed := ids.total // PAGE_IDS - (ids.total - len(new)) // PAGE_IDS) and self.is_paged:
+            self._move_message_ids_to_pages(ids, completed)
 
-    def _page_new_ids(self, count: int) -> None:
-        """Fill as many pages as the newest `count` ids have completed. Older ones are left to ``PageCommand``."""
-        total = self.message_ids.total
-        if (completed := total // PAGE_IDS - (total - count) // PAGE_IDS) and self.is_paged:
-            self._move_message_ids_to_pages(completed)
-
-    def _move_message_ids_to_pages(self, pages: int) -> None:
-        for moved in self.message_ids.fill_pages(pages):
+    def _move_message_ids_to_pages(self, ids: MessageIdTable, pages: int) -> None:
+        for moved in ids.fill_pages(pages):
             if self._dirty_ids.pop(moved.number, None) is None:  # otherwise its row was never written
                 self._dirty_ids[moved.number] = None
 
@@ -535,7 +559,7 @@ class PartitionMachine(StateMachine):
         return True
 
     def _forget_expired_message_ids(self, log_tick: int) -> None:
-        for gone in self.message_ids.forget(log_tick):
+        for gone in self.message_ids.forget(log_tick) + self.generated_ids.forget(log_tick):
             self._dirty_ids[gone.number] = None
 
     def _apply_command(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
@@ -558,16 +582,19 @@ class PartitionMachine(StateMachine):
         self.queues.advance_time(now)
         match command:
             case commands.TickCommand():
-                pass
+                self.queues.forget_old_keys(now)
             case commands.TrimCommand(offset, index, makes_room):
                 self._trim(offset, LogIndex(min(index, entry.index)), now, makes_room=makes_room)
             case commands.DeduplicationWindowCommand(window):
                 # Ids that have left the old window stay forgotten under a wider one.
                 self._forget_expired_message_ids(entry.log_tick)
                 self.message_ids.set_window(window, entry.log_tick)
+                self.generated_ids.set_window(window.for_generated_ids(), entry.log_tick)
+                self.queues.keys_kept_ms = window.age_ms
             case commands.PageStateCommand():
                 self.is_paged = self.is_busy = True
-                self._move_message_ids_to_pages(ID_PAGES_MAX)
+                for ids in self.id_tables:
+                    self._move_message_ids_to_pages(ids, ID_PAGES_MAX)
                 self.queues.page_out()
             case commands.FenceMirrorCommand(epoch):
                 self.mirror = self.mirror.as_fenced(epoch)
@@ -680,6 +707,5 @@ def _read_batch(entry: LogEntry) -> _DeduplicationFields:
         header.message_id and message_id_of(header),
         producer_id if flags & FLAG_TRANSACTIONAL else _NO_PRODUCER,
         flags,
-        header.priority,
         SequenceCheckMode.RESUMING if header.codec == types_pb2.CODEC_KAFKA else SequenceCheckMode.STRICT,
     )

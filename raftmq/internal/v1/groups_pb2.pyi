@@ -946,6 +946,7 @@ class PositionInPartition(_message.Message):
     IS_AWAITED_FIELD_NUMBER: _builtins.int
     LOWEST_GROUP_FIELD_NUMBER: _builtins.int
     SLOWEST_FIELD_NUMBER: _builtins.int
+    NEEDED_BY_MEMBERS_FIELD_NUMBER: _builtins.int
     lowest: _builtins.int
     """The lowest committed offset; unset: there is none."""
     is_awaited: _builtins.bool
@@ -955,6 +956,10 @@ class PositionInPartition(_message.Message):
     slowest: _builtins.int
     """Like `lowest`, but ignoring groups whose members no longer read the topic. If that leaves none,
     it is the maximum offset. Unset means the same as `lowest`.
+    """
+    needed_by_members: _builtins.int
+    """Like `lowest`, among the groups whose members read the partition; 0 if one of them has committed
+    nothing. Unset if there is none, or from older nodes.
     """
     @_builtins.property
     def partition(self) -> Global___PartitionKey: ...
@@ -966,17 +971,22 @@ class PositionInPartition(_message.Message):
         is_awaited: _builtins.bool = ...,
         lowest_group: _builtins.str = ...,
         slowest: _builtins.int | None = ...,
+        needed_by_members: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest", b"_lowest", "_slowest", b"_slowest", "lowest", b"lowest", "partition", b"partition", "slowest", b"slowest"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest", b"_lowest", "_needed_by_members", b"_needed_by_members", "_slowest", b"_slowest", "lowest", b"lowest", "needed_by_members", b"needed_by_members", "partition", b"partition", "slowest", b"slowest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest", b"_lowest", "_slowest", b"_slowest", "is_awaited", b"is_awaited", "lowest", b"lowest", "lowest_group", b"lowest_group", "partition", b"partition", "slowest", b"slowest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest", b"_lowest", "_needed_by_members", b"_needed_by_members", "_slowest", b"_slowest", "is_awaited", b"is_awaited", "lowest", b"lowest", "lowest_group", b"lowest_group", "needed_by_members", b"needed_by_members", "partition", b"partition", "slowest", b"slowest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lowest: _TypeAlias = _typing.Literal["lowest"]  # noqa: Y015
     _WhichOneofArgType__lowest: _TypeAlias = _typing.Literal["_lowest", b"_lowest"]  # noqa: Y015
+    _WhichOneofReturnType__needed_by_members: _TypeAlias = _typing.Literal["needed_by_members"]  # noqa: Y015
+    _WhichOneofArgType__needed_by_members: _TypeAlias = _typing.Literal["_needed_by_members", b"_needed_by_members"]  # noqa: Y015
     _WhichOneofReturnType__slowest: _TypeAlias = _typing.Literal["slowest"]  # noqa: Y015
     _WhichOneofArgType__slowest: _TypeAlias = _typing.Literal["_slowest", b"_slowest"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__lowest) -> _WhichOneofReturnType__lowest | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__needed_by_members) -> _WhichOneofReturnType__needed_by_members | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__slowest) -> _WhichOneofReturnType__slowest | None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$raftmq/internal/v1/log_summary.proto\x12\x12raftmq.internal.v1\"\x95\x02\n\nLogSummary\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\r\n\x05terms\x18\x02 \x03(\x04\x12\x13\n\x0bterm_starts\x18\x03 \x03(\x04\x12\x13\n\x0b\x66irst_index\x18\x04 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x05 \x01(\x04\x12\x14\n\x0clast_indexes\x18\x06 \x03(\x04\x12\x14\n\x0cnext_offsets\x18\x07 \x03(\x04\x12\r\n\x05sizes\x18\x08 \x03(\x04\x12\x14\n\x0crecord_bytes\x18\t \x03(\x04\x12\x15\n\rfirst_wall_ms\x18\n \x03(\x04\x12\x14\n\x0clast_wall_ms\x18\x0b \x03(\x04\x12\x15\n\rhidden_ranges\x18\x0c \x03(\x04\x12\x13\n\x0bopen_ranges\x18\r \x03(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$raftmq/internal/v1/log_summary.proto\x12\x12raftmq.internal.v1\"\xb0\x02\n\nLogSummary\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\r\n\x05terms\x18\x02 \x03(\x04\x12\x13\n\x0bterm_starts\x18\x03 \x03(\x04\x12\x13\n\x0b\x66irst_index\x18\x04 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x05 \x01(\x04\x12\x14\n\x0clast_indexes\x18\x06 \x03(\x04\x12\x14\n\x0cnext_offsets\x18\x07 \x03(\x04\x12\r\n\x05sizes\x18\x08 \x03(\x04\x12\x14\n\x0crecord_bytes\x18\t \x03(\x04\x12\x15\n\rfirst_wall_ms\x18\n \x03(\x04\x12\x14\n\x0clast_wall_ms\x18\x0b \x03(\x04\x12\x15\n\rhidden_ranges\x18\x0c \x03(\x04\x12\x13\n\x0bopen_ranges\x18\r \x03(\x04\x12\x19\n\x11prioritized_below\x18\x0e \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,5 +32,5 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.internal.v1.log_summ
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LOGSUMMARY']._serialized_start=61
-  _globals['_LOGSUMMARY']._serialized_end=338
+  _globals['_LOGSUMMARY']._serialized_end=365
 # @@protoc_insertion_point(module_scope)

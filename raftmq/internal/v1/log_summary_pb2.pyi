@@ -39,6 +39,7 @@ class LogSummary(_message.Message):
     LAST_WALL_MS_FIELD_NUMBER: _builtins.int
     HIDDEN_RANGES_FIELD_NUMBER: _builtins.int
     OPEN_RANGES_FIELD_NUMBER: _builtins.int
+    PRIORITIZED_BELOW_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """Version of this row's meaning. A row with an unknown version is ignored."""
     first_index: _builtins.int
@@ -46,6 +47,10 @@ class LogSummary(_message.Message):
     the next six fields.
     """
     first_offset: _builtins.int
+    prioritized_below: _builtins.int
+    """The end offset of the newest batch with a priority, or 0. Earlier releases ignore a summary that
+    has this field, and read the whole log.
+    """
     @_builtins.property
     def terms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Each term of the log, and the index of its first entry."""
@@ -92,10 +97,11 @@ class LogSummary(_message.Message):
         last_wall_ms: _abc.Iterable[_builtins.int] | None = ...,
         hidden_ranges: _abc.Iterable[_builtins.int] | None = ...,
         open_ranges: _abc.Iterable[_builtins.int] | None = ...,
+        prioritized_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "first_offset", b"first_offset", "first_wall_ms", b"first_wall_ms", "format", b"format", "hidden_ranges", b"hidden_ranges", "last_indexes", b"last_indexes", "last_wall_ms", b"last_wall_ms", "next_offsets", b"next_offsets", "open_ranges", b"open_ranges", "record_bytes", b"record_bytes", "sizes", b"sizes", "term_starts", b"term_starts", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_index", b"first_index", "first_offset", b"first_offset", "first_wall_ms", b"first_wall_ms", "format", b"format", "hidden_ranges", b"hidden_ranges", "last_indexes", b"last_indexes", "last_wall_ms", b"last_wall_ms", "next_offsets", b"next_offsets", "open_ranges", b"open_ranges", "prioritized_below", b"prioritized_below", "record_bytes", b"record_bytes", "sizes", b"sizes", "term_starts", b"term_starts", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

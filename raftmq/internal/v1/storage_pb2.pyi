@@ -504,6 +504,7 @@ class AppliedRow(_message.Message):
     FOLD_FIELD_NUMBER: _builtins.int
     IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
     PAGING_FIELD_NUMBER: _builtins.int
+    GENERATED_IDS_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
@@ -518,6 +519,8 @@ class AppliedRow(_message.Message):
     """The first offset that belonged to a transaction, plus 1; 0: none ever did."""
     ids_purged_below: _builtins.int
     """The ids of single records before this offset no longer count. Since cluster version 13."""
+    generated_ids: _builtins.int
+    """Generated message ids ever remembered apart from the others. Since cluster version 17."""
     @_builtins.property
     def window(self) -> Global___WindowCommand:
         """How long they are remembered; unset: as at the start."""
@@ -553,12 +556,13 @@ class AppliedRow(_message.Message):
         fold: Global___FoldCommand | None = ...,
         ids_purged_below: _builtins.int = ...,
         paging: Global___PagingState | None = ...,
+        generated_ids: _builtins.int = ...,
         mirror: Global___MirrorState | None = ...,
         manifest: Global___ManifestState | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "manifest", b"manifest", "mirror", b"mirror", "paging", b"paging", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "manifest", b"manifest", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "generated_ids", b"generated_ids", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "manifest", b"manifest", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -573,22 +577,26 @@ class PagingState(_message.Message):
     QUEUES_BELOW_FIELD_NUMBER: _builtins.int
     IDS_FROM_FIELD_NUMBER: _builtins.int
     HAS_ORPHANS_FIELD_NUMBER: _builtins.int
+    GENERATED_IDS_FROM_FIELD_NUMBER: _builtins.int
     queues_below: _builtins.int
     """Dead letters and held records before this offset are stored in pages. It is never 0."""
     ids_from: _builtins.int
     """Message ids before this number are forgotten, even if their page remains."""
     has_orphans: _builtins.bool
     """Some held records may be open in no queue group."""
+    generated_ids_from: _builtins.int
+    """The same as ids_from, for generated ids. Since cluster version 17."""
     def __init__(
         self,
         *,
         queues_below: _builtins.int = ...,
         ids_from: _builtins.int = ...,
         has_orphans: _builtins.bool = ...,
+        generated_ids_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_orphans", b"has_orphans", "ids_from", b"ids_from", "queues_below", b"queues_below"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generated_ids_from", b"generated_ids_from", "has_orphans", b"has_orphans", "ids_from", b"ids_from", "queues_below", b"queues_below"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -943,19 +951,23 @@ class WindowCommand(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
+    COUNTS_ONLY_GENERATED_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """At least 1."""
     age_ms: _builtins.int
     """The age in log time, at least 1."""
+    counts_only_generated: _builtins.bool
+    """From command version 15 on. The count limits only generated ids."""
     def __init__(
         self,
         *,
         count: _builtins.int = ...,
         age_ms: _builtins.int = ...,
+        counts_only_generated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "count", b"count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "count", b"count", "counts_only_generated", b"counts_only_generated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1932,6 +1944,7 @@ class TopicCreated(_message.Message):
     TIERED_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_MS_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_UNFINISHED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -1959,6 +1972,8 @@ class TopicCreated(_message.Message):
     tiered: _builtins.bool
     local_retention_ms: _builtins.int
     local_retention_bytes: _builtins.int
+    keeps_unfinished: _builtins.bool
+    """From cluster version 17 on."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionAssigned]: ...
     @_builtins.property
@@ -1992,10 +2007,11 @@ class TopicCreated(_message.Message):
         tiered: _builtins.bool | None = ...,
         local_retention_ms: _builtins.int | None = ...,
         local_retention_bytes: _builtins.int | None = ...,
+        keeps_unfinished: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "kind", b"kind", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -2005,6 +2021,8 @@ class TopicCreated(_message.Message):
     _WhichOneofArgType__delete_retention_ms: _TypeAlias = _typing.Literal["_delete_retention_ms", b"_delete_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
     _WhichOneofArgType__kafka_settings: _TypeAlias = _typing.Literal["_kafka_settings", b"_kafka_settings"]  # noqa: Y015
+    _WhichOneofReturnType__keeps_unfinished: _TypeAlias = _typing.Literal["keeps_unfinished"]  # noqa: Y015
+    _WhichOneofArgType__keeps_unfinished: _TypeAlias = _typing.Literal["_keeps_unfinished", b"_keeps_unfinished"]  # noqa: Y015
     _WhichOneofReturnType__local_retention_bytes: _TypeAlias = _typing.Literal["local_retention_bytes"]  # noqa: Y015
     _WhichOneofArgType__local_retention_bytes: _TypeAlias = _typing.Literal["_local_retention_bytes", b"_local_retention_bytes"]  # noqa: Y015
     _WhichOneofReturnType__local_retention_ms: _TypeAlias = _typing.Literal["local_retention_ms"]  # noqa: Y015
@@ -2029,6 +2047,8 @@ class TopicCreated(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__delete_retention_ms) -> _WhichOneofReturnType__delete_retention_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_settings) -> _WhichOneofReturnType__kafka_settings | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keeps_unfinished) -> _WhichOneofReturnType__keeps_unfinished | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_bytes) -> _WhichOneofReturnType__local_retention_bytes | None: ...
     @_typing.overload
@@ -2150,6 +2170,7 @@ class TopicAltered(_message.Message):
     TIERED_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_MS_FIELD_NUMBER: _builtins.int
     LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
+    KEEPS_UNFINISHED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     min_in_sync_replicas: _builtins.int
     max_batch_bytes: _builtins.int
@@ -2169,6 +2190,8 @@ class TopicAltered(_message.Message):
     tiered: _builtins.bool
     local_retention_ms: _builtins.int
     local_retention_bytes: _builtins.int
+    keeps_unfinished: _builtins.bool
+    """From cluster version 17 on."""
     @_builtins.property
     def depth(self) -> Global___DepthLimit: ...
     def __init__(
@@ -2194,10 +2217,11 @@ class TopicAltered(_message.Message):
         tiered: _builtins.bool | None = ...,
         local_retention_ms: _builtins.int | None = ...,
         local_retention_bytes: _builtins.int | None = ...,
+        keeps_unfinished: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_keeps_unfinished", b"_keeps_unfinished", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "keeps_unfinished", b"keeps_unfinished", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -2207,6 +2231,8 @@ class TopicAltered(_message.Message):
     _WhichOneofArgType__delete_retention_ms: _TypeAlias = _typing.Literal["_delete_retention_ms", b"_delete_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
     _WhichOneofArgType__kafka_settings: _TypeAlias = _typing.Literal["_kafka_settings", b"_kafka_settings"]  # noqa: Y015
+    _WhichOneofReturnType__keeps_unfinished: _TypeAlias = _typing.Literal["keeps_unfinished"]  # noqa: Y015
+    _WhichOneofArgType__keeps_unfinished: _TypeAlias = _typing.Literal["_keeps_unfinished", b"_keeps_unfinished"]  # noqa: Y015
     _WhichOneofReturnType__local_retention_bytes: _TypeAlias = _typing.Literal["local_retention_bytes"]  # noqa: Y015
     _WhichOneofArgType__local_retention_bytes: _TypeAlias = _typing.Literal["_local_retention_bytes", b"_local_retention_bytes"]  # noqa: Y015
     _WhichOneofReturnType__local_retention_ms: _TypeAlias = _typing.Literal["local_retention_ms"]  # noqa: Y015
@@ -2231,6 +2257,8 @@ class TopicAltered(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__delete_retention_ms) -> _WhichOneofReturnType__delete_retention_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_settings) -> _WhichOneofReturnType__kafka_settings | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keeps_unfinished) -> _WhichOneofReturnType__keeps_unfinished | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_bytes) -> _WhichOneofReturnType__local_retention_bytes | None: ...
     @_typing.overload

@@ -8,15 +8,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from operator import attrgetter
 from typing import Any
 
 from raftmq.common import rpc_methods
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
 from raftmq.core.metadata.cross_protocol_queues import must_keep_topic
 from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS, TIERED_STORAGE
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
-from raftmq.errors import InvalidArgument
+from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import (
@@ -36,7 +38,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_from_proto
 from raftmq.node.net.interceptor import to_client_error
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
-from raftmq.v1 import admin_pb2
+from raftmq.v1 import admin_pb2, queue_pb2
 
 TIMEOUT_MAX_MS = 60_000
 TOPICS_AT_ONCE = 1_000
@@ -61,6 +63,9 @@ class AdminService:
         create = self._view.require_controller_version(create, MIRRORS, lambda request: request.mirror_source)
         create = self._view.require_controller_version(create, TIERED_STORAGE, lambda request: request.tiered)
         alter = self._view.require_controller_version(alter, TIERED_STORAGE, lambda request: request.tiered)
+        keeps_unfinished = TOPIC_SETTINGS["keeps_unfinished"].since
+        create = self._view.require_controller_version(create, keeps_unfinished, attrgetter("keeps_unfinished"))
+        alter = self._view.require_controller_version(alter, keeps_unfinished, attrgetter("keeps_unfinished"))
         alter = self._view.require_controller_version(alter, REPLICA_ASSIGNMENTS, _replica_assignments)
         return [
             self._view.require_controller_version(create, SQS, lambda request: request.sqs_settings),
@@ -155,10 +160,31 @@ class AdminService:
             request.expected_version,
             _replica_assignments(request),
         )
+        await self._expect_no_ordered_backlog(request, context)
         topic = await self._view.controller.alter_topic(
             alteration, context.cap_to_remaining(_alter_limit_ms(request)), validate_only=request.validate_only
         )
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
+
+    async def _expect_no_ordered_backlog(self, request: admin_pb2.AlterTopicRequest, context: CallContext) -> None:
+        """Refuse to add partitions while an ordered queue has messages to deliver: keys move to other partitions, where
+        newer messages would overtake them. A mirror must follow its source, and delivers nothing.
+        """
+        image = self._view.image
+        topic = image.topics.get(request.name)
+        if topic is None or request.partitions <= len(topic.partitions) or topic.mirror_source:
+            return
+        for group in image.queue_groups_of(topic.topic_id):
+            if not group.settings.ordered_by_key:
+                continue
+            asked = queue_pb2.DescribeGroupRequest(topic=topic.name, group=group.name)
+            answer = await self._dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked, CallContext(context.deadline, NODE))
+            if count := sum(at.unseen + at.ready + at.waiting + at.leased + at.delayed for at in answer.partitions):
+                raise PreconditionFailed(
+                    f"queue group {group.name} is ordered by key and has {count} unfinished messages, which newer ones "
+                    "could overtake in added partitions: stop the producers, and let the workers finish first",
+                    field="partitions",
+                )
 
     def _is_topic_kept_on_delete(self, request: admin_pb2.DeleteTopicRequest) -> bool:
         image = self._view.image

@@ -10,11 +10,11 @@ from operator import is_not
 import structlog
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
-from raftmq.core.metadata.feature_gates import COMPACTED_END
+from raftmq.core.metadata.feature_gates import COMPACTED_END, WHOLE_WINDOWS
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import tracked_changed_keys
 from raftmq.core.metadata.streams import retention_of
-from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, Window
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.partition.compaction.policy import CompactionSettings
@@ -30,7 +30,9 @@ def retention(topic: TopicRecord) -> Retention | None:
     # The policy drop_oldest only moves the start of a full partition's log, and retention deletes the entries.
     moves_start = settings.overflow == "drop_oldest" or topic.kind is not TopicKind.RECORDS
     age_ms, size = retention_of(topic)
-    return Retention(age_ms, size) if age_ms or size or moves_start else None
+    if not (age_ms or size or moves_start):
+        return None
+    return Retention(age_ms, size, keeps_unfinished=settings.keeps_unfinished)
 
 
 def compaction(topic: TopicRecord, cluster_version: int) -> CompactionSettings | None:
@@ -48,11 +50,13 @@ def compaction(topic: TopicRecord, cluster_version: int) -> CompactionSettings |
     )
 
 
-def _deduplication_window(topic: TopicRecord) -> Window | None:
-    """Return the deduplication window for message ids of `topic`, or None if the topic predates that setting."""
-    count = topic.settings.message_id_window_count
-    age_ms = topic.settings.message_id_window_ms
-    return Window(count, age_ms) if count and age_ms else None
+def _deduplication_window(topic: TopicRecord, cluster_version: int) -> Window:
+    """Return the deduplication window for message ids of `topic`, which may predate that setting."""
+    return Window(
+        topic.settings.message_id_window_count or DEFAULT_WINDOW.count,
+        topic.settings.message_id_window_ms or DEFAULT_WINDOW.age_ms,
+        counts_only_generated=cluster_version >= WHOLE_WINDOWS,
+    )
 
 
 class ReplayProgress:
@@ -195,7 +199,8 @@ class Reconciler:
             ):
                 topic = topic_and_partition[0]
                 compacts = compaction(topic, image.cluster_version)
-                self._maintenance.apply_to(group_id, retention(topic), _deduplication_window(topic), compacts)
+                window = _deduplication_window(topic, image.cluster_version)
+                self._maintenance.apply_to(group_id, retention(topic), window, compacts)
                 if not runs:
                     self._replicas_to_create[group_id] = topic_and_partition
                 continue

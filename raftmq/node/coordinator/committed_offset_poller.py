@@ -11,6 +11,8 @@ Only topics that need the result are polled: those with a depth limit, or with a
 all groups have read them. If a coordinator does not respond, its last response is used together with the new ones. The
 result counts as being as old as that response, and once it is too old, no more records are removed for having been read
 by all groups.
+
+Other partitions are polled only when their queues are about to delete acknowledged messages (``member_holds``).
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from raftmq.core.consumer_groups.retention_offsets import (
     progress_by_partition,
 )
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
-from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
@@ -42,6 +44,7 @@ from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock, Forward
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Starts
+from raftmq.node.partition.member_holds import MemberHolds
 from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.local_replicas import LocalReplicas
 
@@ -85,6 +88,7 @@ class GroupPositions:
         coordinator: Coordinator,
         replicas: LocalReplicas,
         consumed: ConsumedPositions,
+        member_holds: MemberHolds,
         forward: Forward,
         metadata: Metadata,
         clock: Clock,
@@ -95,6 +99,8 @@ class GroupPositions:
         self._metadata = metadata
         self._clock = clock
         self._consumed_positions = consumed
+        self._member_holds = member_holds
+        member_holds.may_have_groups = lambda: GROUPS_TOPIC in metadata.image.topics or not metadata.is_current()
         self._responses_by_coordinator: dict[GroupId, _PolledOffsets] = {}
         self._cached_partitions_to_poll: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
         self.peer_methods = READ_POSITIONS.handled_by(self.handle)
@@ -105,10 +111,33 @@ class GroupPositions:
     async def run(self) -> None:
         while True:
             await sleep_until_aligned(INTERVAL_S)
-            try:
-                await self.poll_offsets()
-            except RaftmqError as error:
-                _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
+            for poll in (self.poll_offsets, self._release_finished_messages):
+                try:
+                    await poll()
+                except RaftmqError as error:
+                    _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
+
+    async def _release_finished_messages(self) -> None:
+        """Release the messages that leaders want to delete, as far as no group with members needs them."""
+        requests = self._member_holds.take_requests()
+        image = self._metadata.image
+        if not requests or GROUPS_TOPIC not in image.topics:
+            return
+        keys = {
+            group: TopicPartition(found[0].topic_id, found[1].partition)
+            for group in requests
+            if (found := image.partition(group)) is not None
+        }
+        topic_ids = sorted({key.topic_id for key in keys.values()})
+        coordinators = image.topics[GROUPS_TOPIC].partitions
+        answers = list[Mapping[TopicPartition, ConsumerProgress]]()
+        for answer in await gather_results(self._poll_coordinator(at.group, topic_ids) for at in coordinators):
+            if isinstance(answer, RaftmqError):
+                raise answer
+            answers.append(answer)
+        for group, key in keys.items():
+            needed = (answer[key].needed_by_members for answer in answers if key in answer)
+            self._member_holds.release(group, min([requests[group], *(at for at in needed if at is not None)]))
 
     async def poll_offsets(self) -> None:
         """Poll the group coordinators once for committed offsets. Raises RaftmqError if a coordinator does
@@ -204,9 +233,9 @@ class GroupPositions:
         machine = await self._coordinator.linearizable_state(at, timeout_ms)
         self._coordinator.expect_topics_up_to_date(at, asked.topic_ids)
         wanted = set(asked.topic_ids)
-        topics = self._metadata.image.topics.values()
-        names = {topic.topic_id: topic.name for topic in topics if topic.topic_id in wanted}
-        consumers = progress_by_partition(machine.groups.values(), wanted, names)
+        known = filter(None, map(self._metadata.image.topic_by_id, asked.topic_ids))
+        topics = [TopicMetadata(topic.name, topic.topic_id, len(topic.partitions)) for topic in known]
+        consumers = progress_by_partition(machine.groups.values(), wanted, topics)
         response = groups_pb2.ReadPositionsResponse()
         for key in sorted(consumers):
             response.positions.add(partition=topic_partition_to_proto(key), **to_fields(consumers[key]))

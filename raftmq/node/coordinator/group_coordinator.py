@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from heapq import nsmallest
 
 import structlog
 
@@ -21,7 +22,7 @@ from raftmq.common.ids import GroupId, Term, Tick
 from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
-from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.consumer_groups.state_machine import GROUPS_MAX, UNUSED_GROUP_MS, GroupsMachine
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
 from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, OFFSETS_EXPIRE
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -38,6 +39,8 @@ from raftmq.node.scheduling.scheduler import Scheduler, current_user
 
 _log = structlog.get_logger(__name__)
 
+GROUPS_KEPT_MAX = GROUPS_MAX * 9 // 10
+"""Beyond this number of groups, unused ones expire although they have offsets."""
 REST_LOOK_MS = 60_000
 """The interval between checks for groups without members."""
 TIME_PASSES_MS = 3_600_000
@@ -78,12 +81,28 @@ def _encode_changes(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
     return commands.required_entry_version(command), commands.encode(command)
 
 
+def _last_use(group: ConsumerGroup) -> int:
+    return max(group.resting_since, group.last_commit_tick)
+
+
+def _dispensable_groups(unused: Sequence[ConsumerGroup], total: int) -> list[ConsumerGroup]:
+    """Return the `unused` groups that have no offsets, and as many of the others, least recently used first, as a
+    coordinator with `total` groups must give up to keep room for new ones.
+    """
+    empty = [group for group in unused if not group.offsets]
+    excess = max(0, total - len(empty) - GROUPS_KEPT_MAX)
+    evicted = nsmallest(excess, (group for group in unused if group.offsets), key=_last_use)
+    for group in evicted:
+        _log.warning("deleting an unused consumer group to make room for new ones", group=group.name)
+    return empty + evicted
+
+
 class Coordinator:
     """Coordinates the consumer groups in those partitions of the internal groups topic that this node leads. Each node
     has one instance.
 
     `image` returns this node's metadata, and `is_current` whether that is up to date. `offsets_retention_ms` is how
-    long an empty group is kept; 0 means forever.
+    long an empty group is kept; 0 means forever. With None, a group that has offsets is kept while there is room.
     """
 
     def __init__(
@@ -93,7 +112,7 @@ class Coordinator:
         image: Callable[[], MetadataImage],
         is_current: Callable[[], bool],
         clock: Clock,
-        offsets_retention_ms: int = 0,
+        offsets_retention_ms: int | None = 0,
     ) -> None:
         self.proposals = Proposals[Change, list[RaftmqError | None] | None](replicas, clock, _encode_changes)
         self.grace_ms = GRACE_MS
@@ -409,19 +428,22 @@ class Coordinator:
             return []
         self._next_empty_group_check[at] = Tick(now + REST_LOOK_MS)
         machine = self.machine(at)
-        retention = self._offsets_retention_ms
+        retention = UNUSED_GROUP_MS if self._offsets_retention_ms is None else self._offsets_retention_ms
         log_tick = self.proposals.require_leader(at).stamp(now, self._clock.wall_ms()).log_tick
         due: list[tuple[str, Change]] = []
+        unused: list[ConsumerGroup] = []
         for name, group in sorted(machine.groups.items()):
             if group.members or group.classic is not None or group.pending or not retention:
                 continue
             if not group.resting_since:
                 due.append((name, commands.MarkEmpty()))
-            elif log_tick - retention >= max(group.resting_since, group.last_commit_tick):
-                due.append((name, commands.ExpireGroup(group.resting_since, log_tick - retention)))
+            elif log_tick - retention >= _last_use(group):
+                unused.append(group)
             elif not due and log_tick - machine.log_tick >= TIME_PASSES_MS:
                 due.append((name, commands.MarkEmpty()))
-        return due
+        if self._offsets_retention_ms is None:
+            unused = _dispensable_groups(unused, len(machine.groups))
+        return due + [(group.name, commands.ExpireGroup(group.resting_since, log_tick - retention)) for group in unused]
 
     def expect_topics_up_to_date(self, at: GroupId, topic_ids: Iterable[int]) -> None:
         """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in the Raft group `at`

@@ -55,7 +55,7 @@ def has_timers(machine: StateMachine) -> bool:
     """
     match machine:
         case PartitionMachine():
-            return machine.queues.next_deadlines().log_tick is not None or len(machine.message_ids) > 0
+            return machine.queues.next_deadlines().log_tick is not None or any(map(len, machine.id_tables))
         case TransactionsMachine():
             return bool(machine.unsettled)
         case GroupsMachine():

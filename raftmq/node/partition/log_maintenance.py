@@ -37,7 +37,6 @@ from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.commands import TrimCommand
 from raftmq.core.partition.message_deduplication import Window
-from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
 from raftmq.core.records.state_machine import StateMachine
@@ -50,6 +49,7 @@ from raftmq.node.partition.compaction.policy import CompactionSettings, Compacto
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.maintenance_schedule import Deadlines
+from raftmq.node.partition.member_holds import MemberHolds
 from raftmq.node.replica.log import Extents, Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
@@ -73,6 +73,10 @@ class Retention:
     """Records before this offset are no longer needed, regardless of age and size."""
     kept_from: Offset | None = None
     """Records from this offset on are kept, regardless of age and size."""
+    keeps_unfinished: bool = False
+    """Whether `age_ms` spares the messages that a queue has not finished."""
+    ageless_from: Offset | None = None
+    """Records from this offset on are not removed for their age."""
 
     def __bool__(self) -> bool:
         return bool(self.age_ms or self.size_bytes or self.done_below)
@@ -110,10 +114,12 @@ def _count_expired_extents(extents: Extents, retention: Retention, log_start: Of
     """
     left = extents.size
     kept_from = retention.kept_from
+    ageless_from = retention.ageless_from
     for position in range(len(extents)):
         extent = extents[position]
         kept = kept_from is not None and extent.next_offset > kept_from
-        old = retention.age_ms > 0 and extents.age_ms(extent, wall_ms) >= retention.age_ms
+        ages = retention.age_ms > 0 and (ageless_from is None or extent.next_offset <= ageless_from)
+        old = ages and extents.age_ms(extent, wall_ms) >= retention.age_ms
         spare = retention.size_bytes > 0 and left - extent.size >= retention.size_bytes
         if extent.next_offset > max(log_start, retention.done_below) and (kept or not (old or spare)):
             return position
@@ -164,6 +170,7 @@ class LogMaintenance:
         self._queue_ids_of: Callable[[GroupId], Iterable[QueueId]] = lambda group: ()
         self.compactor = Compactor(lambda group, below: self._save_needed_records(group, below))
         self.backup_holds = BackupHolds()
+        self.member_holds = MemberHolds(lambda group: self._unfinished_trims.add(group))
         self.overflows = Overflows()
         """Counts of the records that depth limits rejected or dropped."""
         self._groups_removing_acked: set[GroupId] = set()
@@ -188,7 +195,7 @@ class LogMaintenance:
         self._trims_in_flight: set[GroupId] = set()
         """Partitions with a trim that was proposed here, and is not decided yet."""
         self._unfinished_trims: set[GroupId] = set()
-        """Partitions whose last trim was only one step of a larger one. The next step follows at once."""
+        """Partitions whose trim goes on at once, because it has had only a step, or has waited for `member_holds`."""
         self._next_trim = self._next_windows = now
 
     def apply_settings(
@@ -271,6 +278,7 @@ class LogMaintenance:
         self.changed_queues.discard(group_id)
         self._prepared_trims.pop(group_id, None)
         self.backup_holds.release(group_id)
+        self.member_holds.forget(group_id)
 
     def tune(
         self,
@@ -338,8 +346,21 @@ class LogMaintenance:
                 continue
             if self._propose_removal(group, now, wall_ms) or self.checkpoint_clock(group, now, wall_ms):
                 proposed.append(group_id)
-            self._deadlines.set(group, self._next_work_in_ms(group, now, wall_ms), now, wall_ms)
+            wait_ms = 0 if self._request_release(group, now) else self._next_work_in_ms(group, now, wall_ms)
+            self._deadlines.set(group, wait_ms, now, wall_ms)
         return proposed
+
+    def _request_release(self, replica: Replica, now: Tick) -> bool:
+        """Ask whether consumer groups need a queue's finished messages, and return whether any wait for the answer."""
+        queues = self.consumed_positions.queues(replica.id)
+        done_below = self.consumed_positions.acknowledged_below(replica.id, now)
+        if queues is None or done_below is None or queues.retains_for_all_groups():
+            return False
+        released_below = self.member_holds.deletable_below(replica.id, done_below)
+        if done_below <= max(replica.machine.log_start_offset, released_below):
+            return False
+        self.member_holds.request_release(replica.id, done_below)
+        return True
 
     def _propose_removal(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
         if self._lacks_queue_group(replica):
@@ -407,16 +428,19 @@ class LogMaintenance:
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.acknowledged_below(replica.id, now)
         if done_below is not None:
-            agreed = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, done_below)
-            retention = replace(
-                retention or Retention(),
-                done_below=max(_consumed_trim_offset(replica, agreed), replica.machine.log_start_offset),
-                kept_from=agreed
-                if queues and queues.retains_for_all_groups()
-                else self.consumed_positions.first_offset_to_keep(replica.id, now),
-            )
+            kept_from: Offset | None
+            if queues and queues.retains_for_all_groups():
+                agreed = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, done_below)
+                kept_from = agreed
+            else:
+                agreed = self.member_holds.deletable_below(replica.id, done_below)
+                kept_from = self.consumed_positions.first_offset_to_keep(replica.id, now)
+            done_below = max(_consumed_trim_offset(replica, agreed), replica.machine.log_start_offset)
+            retention = replace(retention or Retention(), done_below=done_below, kept_from=kept_from)
         elif retention is not None and queues:
             retention = replace(retention, kept_from=self.consumed_positions.first_offset_to_keep(replica.id, now))
+        if retention is not None and retention.keeps_unfinished and queues:
+            retention = replace(retention, ageless_from=queues.finished_below_offset())
         if retention is None and replica.machine.log_start_offset:
             return Retention()  # records were deleted, and their entries kept for a replica that was behind
         return retention
@@ -442,9 +466,7 @@ class LogMaintenance:
         if command is None:
             return False
         if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
-            command = self._limit_to_removable(
-                replica.id, replica.machine.queues, command, replica.machine.log_start_offset
-            )
+            command = self._limit_to_removable(replica.id, replica.machine, command, retention)
             if command is None:
                 return False
         step = _first_trim_step(replica, command)
@@ -493,12 +515,13 @@ class LogMaintenance:
         return _first_trim_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
 
     def _limit_to_removable(
-        self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
+        self, group_id: GroupId, machine: PartitionMachine, command: TrimCommand, retention: Retention
     ) -> TrimCommand | None:
         """Limit `command`, which removes old records, to those that can be removed now, or return None if none can.
         Records that a work queue (queue group) still needs are first copied to separate storage, and then removed like
         the rest. If they cannot be copied, they stay, and so do all later records.
         """
+        queues, log_start = machine.queues, machine.log_start_offset
         before = self._prepared_trims.pop(group_id, None)
         wanted = command.log_start_offset
         free = queues.deletable_below(min(wanted, queues.enqueued_below_offset()))
@@ -512,6 +535,9 @@ class LogMaintenance:
         # Trim no further than planned at the last check, because there are always new records to copy first.
         start = min(before.log_start_offset, wanted)
         index = min(before.raft_start, command.raft_start)
+        if free < start <= (retention.ageless_from or 0):
+            # A message in flight that has no copy yet may come back before the trim is applied, which would skip it.
+            start, index = free, LogIndex(0)
         return TrimCommand(start, index) if start > log_start else None
 
     def removable_prefix(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:

@@ -29,8 +29,8 @@ class StateUpkeep:
     """Proposes a ``PageCommand`` for as long as a partition that this node leads needs one, and sums the memory of all
     partitions' state.
 
-    Message ids and producers expire only when an entry is applied. A node at its memory limit rejects the batches that
-    would bring one, so the leader then proposes ticks instead.
+    Message ids, producers and processed keys expire only when an entry is applied. A node at its memory limit rejects
+    the requests that would bring one, so the leader then proposes ticks instead.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class StateUpkeep:
         command: commands.PartitionCommand
         if self._cluster_version() >= PAGED_STATE and machine.needs_paging(self.paged_from):
             command = commands.PageStateCommand()
-        elif self._memory_budget.is_full and machine.has_expired_state(stamp.log_tick):
+        elif self._memory_budget.is_full and machine.has_expired_state(*stamp):
             command = commands.TickCommand()
         else:
             return

@@ -24,7 +24,7 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveL
 
     Messages beyond `max_bytes` are released. Those in an unreadable batch are parked, because redelivery would not
     help. A record that is no longer in the log has left the lease, through a seek or because the lease ended;
-    otherwise it would be held outside the log. Only a share group can lose a record to compaction, which finishes it.
+    otherwise it would be held outside the log. A record that compaction has removed since it was enqueued is finished.
 
     The lease may have records in the object store that the ``preloader`` did not foresee. Those that have not arrived
     after a quarter of the lease are released as undelivered, and in an ordered group all later ones too.

@@ -103,7 +103,7 @@ class Sweeper:
         """
         partition = self._partition
         is_over = self._has_value_size_limit or self._backlog_to_keep(state) is not None
-        below = partition.next_offset if is_over else min(partition.machine.prioritized_below, partition.next_offset)
+        below = partition.next_offset if is_over else min(partition.extents.prioritized_below, partition.next_offset)
         return below if state.frontier < below and may_read_ahead(state) else 0
 
     def must_sweep_first(self, state: QueueGroup, call: PendingReceive) -> bool:
@@ -153,7 +153,7 @@ class Sweeper:
         if self._cached_timer_precision[0] is not settings:
             self._cached_timer_precision = settings, _needs_precise_timers(settings)
         is_watched = self._cached_timer_precision[1]
-        if self._round is not None or not (is_watched or state.frontier < partition.machine.prioritized_below):
+        if self._round is not None or not (is_watched or state.frontier < partition.extents.prioritized_below):
             return inf
         wait, (tick, wall_ms), ttl_ms = inf, partition.stamp(), settings.message_ttl_ms
         if self._overflow_op(state, state.frontier) is not None or (

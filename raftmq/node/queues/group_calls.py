@@ -175,6 +175,8 @@ class GroupCalls:
         that brought the request, if any.
         """
         leases = self.leader.scope.invalidate_foreign_leases(group_tokens_by_lease(request.tokens), self.state)
+        if request.processed_keys and self.state is not None:
+            self.driver.partitions.budget.check_state_may_grow(self.state.processed.memory_bytes)
         if request.undelivered and not self.driver.settings_context().has_bulk_removal:
             request = replace(request, undelivered=False)
         ops = request.ops(self.queue, leases)
@@ -341,7 +343,7 @@ class GroupCalls:
         state = self.state
         hidden = self.driver.extents.hidden
         if state is None:
-            return GroupDepth(None, hidden.visible(machine.uncompacted_from, machine.next_offset))
+            return GroupDepth(None, hidden.visible(machine.log_start_offset, machine.next_offset))
         counts = machine.queues.depth(self.queue)
         unseen = hidden.visible(state.frontier, machine.next_offset)
         depth = GroupDepth(counts, unseen, enqueued_from_floor=hidden.visible(counts.floor, state.frontier))

@@ -437,27 +437,32 @@ def _decoded_piece(row: BatchRow, header: types_pb2.BatchHeader, piece: Piece) -
 
 
 _WALL = struct.Struct(">Q")
-_UNREADABLE = 1 << 63
+_UNREADABLE, _COMPACTED = 1 << 63, 1 << 62
+_MARKS = _UNREADABLE | _COMPACTED
 
 
 def encode_held_record(batch: DecodedBatch, offset: Offset) -> bytes:
     """Encode a record so that it can be kept after it is removed from the log, with its append time and whether it is
-    readable.
+    readable. If compaction has removed it since it was enqueued, the copy says so.
     """
+    if batch.lacks(offset):
+        return _WALL.pack(batch.wall_ms | _COMPACTED)
     mark = 0 if batch.is_readable else _UNREADABLE
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
 
 def held_wall_ms(held: bytes) -> int:
     """Return the append time of a record copy that a queue group keeps outside the log."""
-    return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
+    return int(_WALL.unpack_from(held)[0]) & ~_MARKS
 
 
 def decode_held_record(offset: Offset, held: bytes) -> DecodedBatch:
     """Decode a record copy that a queue group keeps outside the log, as a batch of one record."""
-    record = types_pb2.Record.FromString(held[_WALL.size :])
     (marked,) = _WALL.unpack_from(held)
-    return DecodedBatch(offset, [record], marked & ~_UNREADABLE, len(held), not marked & _UNREADABLE)
+    if marked & _COMPACTED:
+        return DecodedBatch(offset, SparseRecords((), (), 1), marked & ~_MARKS, 0, is_compacted=True)
+    record = types_pb2.Record.FromString(held[_WALL.size :])
+    return DecodedBatch(offset, [record], marked & ~_MARKS, len(held), not marked & _UNREADABLE)
 
 
 def enqueue_op(

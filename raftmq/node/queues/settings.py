@@ -12,12 +12,14 @@ from raftmq.core.metadata.feature_gates import (
     LEASE_GRACE,
     QUEUE_RULES,
     SWEEPS,
+    WHOLE_LOGS,
 )
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.settings import (
     DUE_RULES,
     RULES,
     TIMED_RULES,
+    WHOLE_LOG_RULES,
     Ordering,
     QueueRetention,
     QueueSettings,
@@ -58,6 +60,8 @@ class SettingsContext(NamedTuple):
         """The newest version of the queue state machine's behaviour (its feature level) that all nodes support.
         ``QueueSettings.rules`` lists the versions.
         """
+        if self.cluster_version >= WHOLE_LOGS:
+            return WHOLE_LOG_RULES
         if self.cluster_version >= DUE_TIMES:
             return DUE_RULES
         if self.cluster_version >= FIRST_DELIVERIES:

@@ -153,7 +153,8 @@ class Importer:
         reopened: list[ReopenedRecord] = []
         gaps = 0
         after = (page + 1) << SHIFT
-        closed &= page_mask(page, max(self.state.start, self._group.driver.machine.uncompacted_from), after)
+        earliest = self._group.driver.machine.queues.earliest_start_offset(self.state.settings)
+        closed &= page_mask(page, max(self.state.start, earliest), after)
         while closed:
             first = Offset(next(offsets_in_page(page, closed)))
             end = min((page << SHIFT) + closed.bit_length(), self._group.driver.next_offset)

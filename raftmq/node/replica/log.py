@@ -18,6 +18,7 @@ from raftmq.core.records.manifest import Manifest
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.node.io_interfaces import LogAnchor
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
+from raftmq.v1 import types_pb2
 
 MAX_DRIFT_MS = 60_000
 
@@ -438,12 +439,16 @@ class Extent:
     last_wall_ms: int
 
 
+_PRIORITY_TAG = types_pb2.BatchHeader.PRIORITY_FIELD_NUMBER << 3
+"""A batch header without this byte has no priority, and need not be parsed."""
+
+
 class Extents:
     """Size and age summaries for ranges of a log's applied entries that are still on disk. Applied entries are never
     truncated.
     """
 
-    __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
+    __slots__ = ("_extents", "hidden", "prioritized_below", "record_bytes", "restored_ms", "size")
 
     def __init__(self, extents: Iterable[Extent] = (), hidden: HiddenOffsets | None = None) -> None:
         self.restored_ms = 0
@@ -454,6 +459,8 @@ class Extents:
         self.record_bytes: int = sum(map(_record_bytes_of, self._extents))
         """The part of `size` that belongs to entries with records."""
         self.hidden = HiddenOffsets() if hidden is None else hidden
+        self.prioritized_below = 0
+        """The end offset of the newest batch with a priority. Queue leaders read ahead to it."""
 
     def __len__(self) -> int:
         return len(self._extents)
@@ -476,6 +483,8 @@ class Extents:
         self.size += size
         self.record_bytes += record_bytes
         self.hidden.add(entry)
+        if record_bytes and _PRIORITY_TAG in entry.inline and types_pb2.BatchHeader.FromString(entry.inline).priority:
+            self.prioritized_below = entry.next_offset
         if len(self._extents) > EXTENTS_MAX:
             self._merge_to_limit()
 

@@ -58,6 +58,7 @@ def put_summary(generation: Generation, terms: TermRuns, extents: Extents) -> Pu
         record_bytes=[extent.record_bytes for extent in extents],
         first_wall_ms=[extent.first_wall_ms for extent in extents],
         last_wall_ms=[extent.last_wall_ms for extent in extents],
+        prioritized_below=extents.prioritized_below,
     )
     extents.hidden.store(message)
     return PutState(generation, LogRowKind.SUMMARY, b"", message.SerializeToString())
@@ -126,6 +127,7 @@ def _load_stored_summary(store: StoreReader, row: ReplicaRow, applied: LogIndex)
         message = parse_strictly(log_summary_pb2.LogSummary, value)
         terms = [(Term(term), LogIndex(first)) for term, first in zip(message.terms, message.term_starts, strict=True)]
         extents = Extents(_decode_extents(message), HiddenOffsets.from_summary(message))
+        extents.prioritized_below = message.prioritized_below
     except ValueError:
         return None
     trimmed = [term for term, first in terms if first <= row.raft_start]

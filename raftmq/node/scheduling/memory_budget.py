@@ -190,9 +190,9 @@ class MemoryBudget:
         """Raise MemoryPressure unless the state of a partition, which takes `partition_bytes`, may grow."""
         if self.is_full and partition_bytes >= SMALL_STATE_BYTES:
             self.reject(
-                f"this node is at its memory limit of {self.limit} bytes: message ids, producers and queued messages "
-                f"take {self.state_bytes} bytes, {partition_bytes} of them in this partition. Let them expire or be "
-                "consumed, or raise limits.memory_bytes",
+                f"this node is at its memory limit of {self.limit} bytes: message ids, keys, producers and queued "
+                f"messages take {self.state_bytes} bytes, {partition_bytes} of them in this partition. Let them "
+                "expire or be consumed, or raise limits.memory_bytes",
                 state=self.state_bytes,
                 partition=partition_bytes,
             )

@@ -11,7 +11,7 @@ from raftmq.core.consumer_groups.retention_offsets import (
     merge_progress,
     progress_by_partition,
 )
-from raftmq.core.consumer_groups.types import Position, TopicPartition
+from raftmq.core.consumer_groups.types import Position, TopicMetadata, TopicPartition
 from tests.core.consumer_groups.build import ORDERS, Log, joining, key
 
 OTHER = 8
@@ -32,10 +32,10 @@ def test_retention_tracks_each_partitions_slowest_consumer_group_and_flags_group
     }
     log.do(joining("m"), group="slow")
     assert progress_by_partition(groups, {ORDERS.topic_id}) == {
-        key(0): ConsumerProgress(3, False, "slow"),
-        key(1): ConsumerProgress(9, True, "fast"),
-        key(2): ConsumerProgress(None, True),
-        key(3): ConsumerProgress(None, True),
+        key(0): ConsumerProgress(3, False, "slow", needed_by_members=3),
+        key(1): ConsumerProgress(9, True, "fast", needed_by_members=0),
+        key(2): ConsumerProgress(None, True, needed_by_members=0),
+        key(3): ConsumerProgress(None, True, needed_by_members=0),
     }
     assert progress_by_partition(groups, {OTHER}) == {key(0, OTHER): ConsumerProgress(1, False, "fast")}
     assert progress_by_partition(groups, set()) == {}
@@ -45,11 +45,11 @@ def test_group_that_unsubscribed_from_a_topic_holds_back_retention_but_is_not_li
     log = Log()
     log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
     log.do(committed((key(1, OTHER), 7)), group="slow")
-    names = {ORDERS.topic_id: ORDERS.name, OTHER: "other"}
-    before = progress_by_partition(log.machine.groups.values(), names, names)
+    ids, topics = {ORDERS.topic_id, OTHER}, [ORDERS, TopicMetadata("other", OTHER, 2)]
+    before = progress_by_partition(log.machine.groups.values(), ids, topics)
     assert before[key(0, OTHER)] == ConsumerProgress(3, False, "left"), "it may come back: it has no members"
     log.do(joining("m"), group="left")
-    found = progress_by_partition(log.machine.groups.values(), names, names)
+    found = progress_by_partition(log.machine.groups.values(), ids, topics)
     assert found[key(0, OTHER)] == ConsumerProgress(3, slowest=LEFT)
     assert found[key(1, OTHER)] == ConsumerProgress(3, False, "slow", Offset(7))
 

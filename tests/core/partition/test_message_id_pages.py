@@ -137,8 +137,8 @@ def test_expired_deduplication_ids_free_their_memory_and_are_range_deleted_from_
     assert index is not None
     assert sum(map(len, index._buckets)) == 8 * len(pair.paged.message_ids.pages)
     pair.flush()
-    assert pair.paged.has_expired_state(pair.log.tick + 1_000)
-    assert not pair.paged.has_expired_state(pair.log.tick + 999)
+    assert pair.paged.has_expired_state(pair.log.tick + 1_000, 0)
+    assert not pair.paged.has_expired_state(pair.log.tick + 999, 0)
     pair.apply(pair.log.command(commands.TickCommand(), 1_000))
     assert [keys.kind for keys in pair.paged.take_deleted_ranges()] == [StateKind.MESSAGE_ID_PAGE]
     assert all(kind is not StateKind.MESSAGE_ID_PAGE for kind, _, _ in pair.paged.take_changed_rows())
@@ -166,3 +166,27 @@ def test_mass_expiry_of_idempotent_producers_removes_a_limited_number_per_log_en
     pair.apply(pair.log.data(producer=(EXPIRED_MAX + 10, 0, 0)))  # it has expired, so it may start over
     assert len(pair.paged.producers) == 1
     pair.flush()
+
+
+def test_generated_ids_leave_by_count_and_others_by_age_in_pages_and_after_a_restart() -> None:
+    pair = Pair(Window(300, 1_000))
+    pair.page()
+    pair.apply(pair.log.data(1, message_id="raftmq:before"))
+    pair.apply(pair.log.command(commands.DeduplicationWindowCommand(Window(300, 1_000, counts_only_generated=True))))
+    for number in range(3 * PAGE_IDS):
+        pair.apply(pair.log.data(1, message_id=f"raftmq:{number}"))
+        pair.send([f"id-{number}"])
+    pair.flush()
+    pair.paged.producers.expiry_ms = PartitionMachine().producers.expiry_ms
+    pair.paged = restarted(pair.paged)
+
+    def known(*ids: str) -> list[list[str]]:
+        tables = pair.plain.id_tables, pair.paged.id_tables
+        return [[one for one in ids if any(at.original(one, pair.log.tick) for at in both)] for both in tables]
+
+    kept = ["raftmq:before", "id-0", f"raftmq:{3 * PAGE_IDS - 300}"]
+    assert known(*kept, f"raftmq:{3 * PAGE_IDS - 301}") == [kept, kept]
+    assert all(table.pages for table in pair.paged.id_tables)
+    pair.apply(pair.log.command(commands.TickCommand(), 1_000))
+    pair.flush()
+    assert not any(map(len, pair.paged.id_tables))

@@ -69,7 +69,7 @@ def test_idle_producers_use_little_memory_and_report_it() -> None:
         for entry in entries:
             machine.apply(entry)
         machine.take_changed_rows()
-        while machine.has_expired_state(tick := entries[-1].log_tick + PACKED_AFTER_MS):
+        while machine.has_expired_state((tick := entries[-1].log_tick + PACKED_AFTER_MS), 0):
             machine.apply(log.command(commands.TickCommand(), tick - log.tick))
         size, _ = tracemalloc.get_traced_memory()
     finally:

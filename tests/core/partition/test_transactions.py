@@ -81,7 +81,7 @@ def test_applying_a_duplicate_transaction_marker_raises_an_error() -> None:
 def test_message_id_of_an_aborted_transaction_can_be_reused() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0, "4711"))
-    overlay = DeduplicationOverlay(log.machine.producers, log.machine.message_ids)
+    overlay = DeduplicationOverlay(log.machine.producers, *log.machine.id_tables)
     assert isinstance(overlay.decide(record_of(SHOP, 0, "4711"), log.tick), Duplicate)
     log.end(SHOP, 1, commit=False)
     assert not isinstance(overlay.decide(record_of(SHOP, 1, "4711"), log.tick), Duplicate)
@@ -113,7 +113,7 @@ def test_log_trim_stops_at_an_open_transaction_and_removes_aborted_ones_from_the
 
 def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batches() -> None:
     log = Partition()
-    overlay = DeduplicationOverlay(log.machine.producers, log.machine.message_ids)
+    overlay = DeduplicationOverlay(log.machine.producers, *log.machine.id_tables)
     batch = record_of(SHOP, 0)
     overlay.note_proposed_batch(batch, LogPosition(Offset(0), LogIndex(1), Term(1), WallMs(0), 0))
     state = overlay.producer(SHOP, 0)

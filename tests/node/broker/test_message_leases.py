@@ -109,7 +109,7 @@ def test_first_delivery_time_survives_redelivery_and_failover(
     queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_times:
-        for feature in ("FIRST_DELIVERIES", "DUE_TIMES"):
+        for feature in ("FIRST_DELIVERIES", "DUE_TIMES", "WHOLE_LOGS"):
             monkeypatch.setattr(settings, feature, CLUSTER_VERSION + 1)
     queues.declare(lease_ms=1_000)
     queues.send(0, 1, 2, 3)
@@ -172,3 +172,18 @@ def test_retried_receive_omits_acked_and_redelivered_messages(queues: Queues) ->
     queues.settle_all("Extend", [given_up], lease=duration_from_ms(0), alone=True)
     assert values(queues.take()) == [1]
     assert [message.token for message in queues.take(partition=0, attempt_id="first")] == [kept.token]
+
+
+@pytest.mark.parametrize("later_entries", [0, 200], ids=["from the log", "from its summary"])
+def test_priority_overtakes_a_long_backlog_after_all_nodes_have_restarted(queues: Queues, later_entries: int) -> None:
+    for first in range(0, 20_000, 5_000):
+        queues.send(*range(first, first + 5_000))
+    queues.send(-1, priority=9)
+    for number in range(later_entries):
+        queues.send(number)
+    queues.pass_time(15)
+    for node in (1, 2, 3):
+        queues.restart(node)
+    queues.settle()
+    queues.declare()
+    assert values(queues.take(1)) == [-1]

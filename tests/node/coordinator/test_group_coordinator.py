@@ -22,6 +22,7 @@ from raftmq.errors import (
     UnknownGroup,
     UnknownMember,
 )
+from raftmq.node.coordinator import group_coordinator
 from raftmq.node.coordinator.group_coordinator import REST_LOOK_MS, MemberHeartbeat
 from raftmq.node.coordinator.sessions import GRACE_MS
 from tests.clock import LoopClock
@@ -347,3 +348,24 @@ async def test_empty_consumer_group_persists_its_offset_expiry_countdown_only_oc
     for _ in range(120):
         await setting.pass_time(REST_LOOK_MS)
     assert setting.host.entries == entries + 2
+
+
+async def test_by_default_a_group_keeps_its_offsets_until_the_coordinator_needs_room(
+    setting: Setting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_coordinator, "UNUSED_GROUP_MS", RETENTION_MS)
+    setting.image = setting.image.replay(ClusterVersionRaised(2))
+    setting.coordinator._offsets_retention_ms = None
+    await setting.beat(AT, "a")
+    await setting.beat(AT, "a", 1, leave=True)
+    for name in ("oldest", "newer"):
+        commit = Commit("", 0, ((TopicPartition(ORDERS.topic_id, 0), Position(6)),))
+        await setting.coordinator.change(AT, name, commit, 5_000)
+        await setting.pass_time(REST_LOOK_MS)
+    groups = setting.coordinator.machine(AT).groups
+    for _ in range(3):
+        await setting.pass_time(RETENTION_MS)
+    assert sorted(groups) == ["newer", "oldest"], "only the group without offsets has expired"
+    monkeypatch.setattr(group_coordinator, "GROUPS_KEPT_MAX", 1)
+    await setting.pass_time(REST_LOOK_MS)
+    assert sorted(groups) == ["newer"]

@@ -102,3 +102,15 @@ def test_deduplication_ids_on_each_replicas_disk_match_those_in_memory_after_old
         rows = list(world.nodes[group.me.node].store.state(group.generation, StateKind.MESSAGE_ID))
         assert rows == [(b.number.to_bytes(8, "big"), b.encode()) for b in machine(world, number).message_ids]
         assert len(rows) == 2
+
+
+def test_generated_id_is_still_found_after_the_window_begins_to_keep_such_ids_apart() -> None:
+    world = World().create_group()
+    produced(world, b"a", "raftmq:before")
+    set_window(world, Window(2, 60_000, counts_only_generated=True))
+    for number in range(3):
+        assert not produced(world, b"v", f"raftmq:{number}").duplicate
+    world.crash(world.elect())
+    assert produced(world, b"a", "raftmq:before").duplicate
+    assert produced(world, b"v", "raftmq:2").duplicate
+    assert not produced(world, b"v", "raftmq:0").duplicate

@@ -61,7 +61,7 @@ class Partition:
     def __init__(self, count, record=PLAIN, batch=None, added_from=0, **settings):
         self.queues = Queues()
         self.extents = Extents()
-        self.machine = SimpleNamespace(queues=self.queues, prioritized_below=0, next_offset=count, manifest=Manifest())
+        self.machine = SimpleNamespace(queues=self.queues, next_offset=count, manifest=Manifest())
         self.next_offset = Offset(count)
         self.now = 1
         self.context = SettingsContext(1, CLUSTER_VERSION)

@@ -62,4 +62,5 @@ class LogBuilder:
         self.tick, self.wall = self.tick - elapsed, self.wall - elapsed
 
     def command(self, command: commands.PartitionCommand, elapsed: int = 0) -> LogEntry:
-        return self.entry(EntryKind.COMMAND, elapsed, inline=commands.encode(command))
+        version = commands.required_entry_version(command)
+        return self.entry(EntryKind.COMMAND, elapsed, inline=commands.encode(command), version=version)

@@ -22,6 +22,7 @@ from raftmq.node.broker.produce import PLAIN_RECORDS_MAX
 from raftmq.node.broker.queues.receive import BYTES_MAX as RECEIVE_BYTES_MAX
 from raftmq.node.broker.queues.receive import MESSAGES_MAX as RECEIVE_MESSAGES_MAX
 from raftmq.node.broker.queues.settle import TOKENS_MAX
+from raftmq.node.coordinator.group_coordinator import GROUPS_KEPT_MAX
 from raftmq.node.queues.group_calls import RESERVED_MAX
 from raftmq.node.queues.read_ahead import AHEAD_MAX, WAITING_MAX
 from raftmq.protocols.amqp.connections.channel_consumers import CONSUMERS_MAX, UNACKNOWLEDGED_MAX
@@ -113,8 +114,8 @@ def _limits() -> dict[str, list[Row]]:
             ("Subscribed topics", f"{MEMBER_TOPICS_MAX:,} per member, and {group.SUBSCRIPTIONS_MAX:,} in a group"),
             ("Partitions with a committed offset, per group", f"{group.OFFSETS_MAX:,}"),
             (
-                "Time for which an unused group keeps its offsets",
-                duration(timeouts.offsets_retention_ms),
+                "Groups beyond which those that were unused for seven days lose their offsets",
+                _per_coordinator(GROUPS_KEPT_MAX),
                 "`timeouts.offsets_retention_ms`",
             ),
         ],

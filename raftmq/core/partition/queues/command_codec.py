@@ -112,8 +112,9 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
         case ChangeLeaseDeadline(group, lease, secret, offsets, lease_ms):
             retime = queues_pb2.QueueRetime(lease=lease, secret=secret, offsets=offsets, lease_ms=lease_ms)
             return make(group=group, retime=retime)
-        case Seek(group, offset, forgets_ids):
-            return make(group=group, seek=queues_pb2.QueueSeek(offset=offset, forgets_ids=forgets_ids))
+        case Seek(group, offset, forgets_ids, keeps_dead_letters):
+            seek = queues_pb2.QueueSeek(offset=offset, forgets_ids=forgets_ids, keeps_dead_letters=keeps_dead_letters)
+            return make(group=group, seek=seek)
         case Resume(group):
             return make(group=group, resume=queues_pb2.QueueResume())
         case Redrive(group, offsets):
@@ -331,7 +332,7 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "retime": lambda group, message: ChangeLeaseDeadline(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), message.lease_ms
     ),
-    "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids),
+    "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids, message.keeps_dead_letters),
     "resume": lambda group, _: Resume(group),
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
     "routed": _decode_routed,

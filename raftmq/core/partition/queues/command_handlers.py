@@ -14,7 +14,7 @@ from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.commands import DONE, Cause, Done, Rejected, RejectReason, SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import RESERVED, Lease
-from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, RetriesExhaustedAction
+from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, WHOLE_LOG_RULES, RetriesExhaustedAction
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """The reason for parking a record whose last lease expired."""
@@ -46,8 +46,14 @@ def configure(group: QueueGroup, op: commands.Configure) -> Done | Rejected:
     if op.settings.version_key <= group.settings.version_key:
         return Rejected(RejectReason.STALE)
     group.settings = op.settings
-    group.processed.trim(op.settings.processed_keys_max)
+    _limit_processed_keys(group)
     return DONE
+
+
+def _limit_processed_keys(group: QueueGroup) -> None:
+    """Under the earlier rules, the count alone decides which processed keys are forgotten."""
+    if group.settings.rules < WHOLE_LOG_RULES:
+        group.processed.trim(group.settings.processed_keys_max)
 
 
 def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now) -> Done | Rejected:
@@ -241,8 +247,10 @@ def _on_acknowledged(group: QueueGroup, offset: int, key: bytes, now: Now) -> St
     Return ALREADY_PROCESSED if that key was seen before.
     """
     group.breaker.note_success()
-    if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
-        return Status.ALREADY_PROCESSED
+    if key:
+        if not group.processed.remember(key, offset, now.wall_ms):
+            return Status.ALREADY_PROCESSED
+        _limit_processed_keys(group)
     return Status.OK
 
 

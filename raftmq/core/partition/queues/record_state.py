@@ -191,6 +191,12 @@ class Records:
             self.changed.add(offsets[begin] >> SHIFT)
             begin = end
 
+    def copy_from(self, other: Records, offsets: Sequence[int]) -> None:
+        """Take over all attributes of the ascending `offsets`."""
+        for name, column in other._columns.items():
+            if column.pages:
+                self.set_all(self._columns[name], offsets, column.get_all(offsets))
+
     def __bool__(self) -> bool:
         return any(map(_pages_of, self._columns.values()))
 
@@ -236,7 +242,7 @@ class ProcessedKey(NamedTuple):
 
 
 class ProcessedKeys:
-    """The idempotency keys of messages that consumers have processed, as a bounded first-in-first-out set."""
+    """The idempotency keys of messages that consumers have processed, as a first-in-first-out set."""
 
     def __init__(self, total: int = 0) -> None:
         self.total = total
@@ -281,11 +287,9 @@ class ProcessedKeys:
         self._by_key[row.key] = ProcessedKey(number, row.offset, row.wall_ms)
         self._order.append(row.key)
 
-    def remember(self, key: bytes, most: int, offset: int, wall_ms: int) -> bool:
+    def remember(self, key: bytes, offset: int, wall_ms: int) -> bool:
         """Remember that the record at `offset` was processed with the idempotency key `key`, and return whether the key
         is new.
-
-        At most `most` keys are kept.
         """
         if key in self._by_key:
             return False
@@ -293,11 +297,25 @@ class ProcessedKeys:
         self._order.append(key)
         self.changed[self.total] = key
         self.total += 1
-        self.trim(most)
         return True
 
     def trim(self, most: int) -> None:
         """Forget the oldest idempotency keys until at most `most` remain."""
         while len(self._order) > most:
-            forgotten = self._by_key.pop(self._order.popleft())
-            self.changed[forgotten.number] = None
+            self._forget_oldest()
+
+    def has_old(self, kept: int, wall_ms: int) -> bool:
+        """Return whether there is a key from `wall_ms` or earlier that is not among the newest `kept` keys."""
+        return len(self._order) > kept and self._by_key[self._order[0]].wall_ms <= wall_ms
+
+    def forget_old(self, kept: int, wall_ms: int, most: int) -> int:
+        """Forget up to `most` of the keys that `has_old` looks for, and return how many."""
+        count = 0
+        while count < most and self.has_old(kept, wall_ms):
+            self._forget_oldest()
+            count += 1
+        return count
+
+    def _forget_oldest(self) -> None:
+        forgotten = self._by_key.pop(self._order.popleft())
+        self.changed[forgotten.number] = None

@@ -8,7 +8,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.internal.v1 import queues_pb2
 
-RULES, TIMED_RULES, DUE_RULES = 6, 12, 13
+RULES, TIMED_RULES, DUE_RULES, WHOLE_LOG_RULES = 6, 12, 13, 17
 """The cluster versions that changed the delivery rules. See `QueueSettings.rules`."""
 
 
@@ -73,7 +73,7 @@ class QueueSettings:
     """Records have lanes (``Enqueue.lanes``), which are served in turn."""
     retention: QueueRetention = QueueRetention.KEEP
     processed_keys_max: int = 10_000
-    """The number of most recent processed keys that are remembered."""
+    """The number of most recent processed keys that are remembered, however old they are."""
     breaker_failures: int = 0
     """This many consecutive failures pause the group. 0 disables the circuit breaker."""
     breaker_pause_ms: int = 10_000
@@ -89,7 +89,8 @@ class QueueSettings:
     0 selects the rules before cluster version 6. With RULES, one entry applies at most ``DUE_MAX`` time-driven changes,
     and a waiting record counts as scheduled only until it is due. With TIMED_RULES, the time of each record's first
     delivery is also kept, and a late acknowledgement does not count before earlier records of its key. With DUE_RULES,
-    the age of a scheduled record also counts from its due time.
+    the age of a scheduled record also counts from its due time. With WHOLE_LOG_RULES, a group also reads the compacted
+    part of the log, and processed keys last for the partition's deduplication window.
     """
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
@@ -109,7 +110,11 @@ class QueueSettings:
     """The next grant enforces `deliveries_max`, so that a late acknowledgement counts until then. This needs
     DUE_RULES."""
     is_share: bool = False
-    """The group only reads. It also reads the compacted part of the log, and only its dead letters pin records."""
+    """The group only reads, so only its dead letters pin records."""
+
+    @property
+    def reads_compacted_part(self) -> bool:
+        return self.is_share or self.rules >= WHOLE_LOG_RULES
 
     @property
     def needs_sweeps(self) -> bool:
@@ -150,7 +155,7 @@ class QueueSettings:
             raise ValueError(
                 "queue group settings in which lease_ms or version is 0, or the backoff jitter is above 100%"
             )
-        if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES):
+        if message.rules not in (0, RULES, TIMED_RULES, DUE_RULES, WHOLE_LOG_RULES):
             raise ValueError(
                 f"queue group settings that need version {message.rules} of the delivery semantics, which this "
                 "release does not support"

@@ -26,7 +26,7 @@ from raftmq.core.partition.queues.leases import Breaker
 from raftmq.core.partition.queues.offset_set import offsets_in_page
 from raftmq.core.partition.queues.record_state import WIDTH
 from raftmq.core.partition.queues.restore_gap import RestoreGap
-from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import WHOLE_LOG_RULES, QueueRetention, QueueSettings
 from raftmq.core.records.state_machine import KeyRange, StateKind
 
 DUE_MAX = 5_000
@@ -38,6 +38,8 @@ PAGED_MAX, ORPHANS_MAX = 2_048, 1_024
 """One entry stops moving dead letters and held records into pages at the first number, and frees at most the second
 number of orphans. Never change them: all replicas must stop at the same record.
 """
+KEPT_BY_SEEK_MAX = 20_000
+"""A seek is rejected if it would have to keep more dead letters. Never change it: all replicas must decide alike."""
 REINDEXED_MAX = 2_048
 """A slice stops rebuilding a group's indexes after this many records."""
 _ALL = 1 << 62
@@ -85,6 +87,8 @@ class Queues:
         self.held = HeldRecords()
         self.log_start = self.whole_from = Offset(0)
         """Where the log begins, and where the part begins that is not compacted. The partition keeps both current."""
+        self.keys_kept_ms = 0
+        """How long processed keys last. The partition keeps it equal to the age of its deduplication window."""
         self._changed: set[QueueId] = set()
         self.has_orphans = False
         """Whether some held records may be open in no group, because their group was removed. With paged state, they
@@ -114,7 +118,7 @@ class Queues:
 
     def earliest_start_offset(self, settings: QueueSettings) -> Offset:
         """Return the earliest offset at which a group with these settings can start."""
-        return self.log_start if settings.is_share else self.whole_from
+        return self.log_start if settings.reads_compacted_part else self.whole_from
 
     def next_deadlines(self) -> NextDeadlines:
         """Return when the next lease ends, or the next record becomes ready or expires.
@@ -323,6 +327,19 @@ class Queues:
             self._free_orphaned_held_records()
         return answers
 
+    def has_old_keys(self, wall_ms: int) -> bool:
+        """Return whether `forget_old_keys` would free memory at this time."""
+        return any(
+            group.processed.has_old(group.settings.processed_keys_max, wall_ms - self.keys_kept_ms)
+            for group in self.groups.values()
+        )
+
+    def forget_old_keys(self, now: Now) -> None:
+        """Forget some of the processed keys that have outlasted the window, as the next one to be added would."""
+        for queue_id, group in self.groups.items():
+            if self._forget_old_keys(group, now, DUE_MAX):
+                self._changed.add(queue_id)
+
     def reindex_slice(self) -> bool:
         """Continue to rebuild the indexes of groups whose settings have changed, and return whether work is left."""
         for queue_id, steps in list(self._reindex_steps_by_group.items()):
@@ -482,7 +499,7 @@ class Queues:
 
     def _apply(self, op: QueueOp, now: Now, bounds: LogBounds) -> QueueAnswer:
         if isinstance(op, commands.HoldRecordCopy):
-            return self._hold_record(op, bounds)
+            return self._hold_record(op)
         if isinstance(op, commands.Configure) and op.group not in self.groups:
             start = self._nearest_start(op.start, op.settings, bounds)
             self.groups[op.group] = QueueGroup(op.settings, start, self.held)
@@ -511,13 +528,15 @@ class Queues:
 
     def _nearest_start(self, offset: Offset, settings: QueueSettings, bounds: LogBounds) -> Offset:
         """Return the offset that is nearest to `offset` among those at which a group can start."""
-        return max(self.log_start if settings.is_share else bounds.log_start, min(offset, bounds.committed))
+        return max(self.log_start if settings.reads_compacted_part else bounds.log_start, min(offset, bounds.committed))
 
     def _apply_to_group(self, group: QueueGroup, op: QueueOp, now: Now, bounds: LogBounds) -> QueueAnswer:
         match op:
             case commands.Grant():
                 return command_handlers.grant(group, op, now)
             case Settle():
+                if op.processed_keys:
+                    return self._settle_with_keys(group, op, now)
                 return command_handlers.settle(group, op, now)
             case commands.AckInTransaction():
                 return command_handlers.reserve(group, op, now)
@@ -544,12 +563,21 @@ class Queues:
             case commands.Sweep():
                 return command_handlers.sweep(group, op, bounds.committed, now)
             case commands.AlignWithMirrorSource():
-                return alignment.align(group, op, *bounds, now)
+                first = self.log_start if group.settings.rules >= WHOLE_LOG_RULES else bounds.log_start
+                return alignment.align(group, op, first, bounds.committed, now)
             case commands.Resume():
                 group.breaker = Breaker()
                 return DONE
             case _:
                 raise AssertionError(f"this operation does not apply to a queue group: {op}")
+
+    def _settle_with_keys(self, group: QueueGroup, op: Settle, now: Now) -> QueueAnswer:
+        answer = command_handlers.settle(group, op, now)
+        self._forget_old_keys(group, now, DUE_MAX + len(op.processed_keys))
+        return answer
+
+    def _forget_old_keys(self, group: QueueGroup, now: Now, most: int) -> int:
+        return group.processed.forget_old(group.settings.processed_keys_max, now.wall_ms - self.keys_kept_ms, most)
 
     def _remove_group(self, queue_id: QueueId, group: QueueGroup) -> None:
         self._removed_groups.append((queue_id, group, self.paged_below))
@@ -562,6 +590,10 @@ class Queues:
 
     def _seek(self, op: commands.Seek, group: QueueGroup, bounds: LogBounds) -> QueueAnswer:
         offset = self._nearest_start(op.offset, group.settings, bounds)
+        earlier = takewhile(offset.__gt__, group.parked.offsets) if op.keeps_dead_letters else ()
+        kept = list(islice(earlier, KEPT_BY_SEEK_MAX + 1))
+        if len(kept) > KEPT_BY_SEEK_MAX:
+            return Rejected(RejectReason.TOO_MANY_DEAD_LETTERS)
         self._remove_group(op.group, group)
         recreated = QueueGroup(group.settings, offset, self.held)
         recreated.next_lease = group.next_lease
@@ -571,13 +603,21 @@ class Queues:
         recreated.breaker = group.breaker
         recreated.dispatch.cursor = group.dispatch.cursor
         recreated.processed.total = group.processed.total
+        if kept:
+            recreated.adopt_dead_letters(group, kept)
         self.groups[op.group] = recreated
         return commands.SeekResult(offset)
 
-    def _hold_record(self, op: commands.HoldRecordCopy, bounds: LogBounds) -> QueueAnswer:
-        if op.offset < bounds.log_start or op.offset in self.held or not self._is_unfinished_in_any_group(op.offset):
+    def _holdable_from(self) -> Offset:
+        """Return the first offset whose record may be held."""
+        reads_all = any(group.settings.rules >= WHOLE_LOG_RULES for group in self.groups.values())
+        return self.log_start if reads_all else self.whole_from
+
+    def _hold_record(self, op: commands.HoldRecordCopy) -> QueueAnswer:
+        offset = op.offset
+        if offset < self._holdable_from() or offset in self.held or not self._is_unfinished_in_any_group(offset):
             return Rejected(RejectReason.NOT_NEEDED)
-        self.held.put(op.offset, op.record)
+        self.held.put(offset, op.record)
         return DONE
 
     def _free_unneeded_held_records(self) -> None:
@@ -614,7 +654,7 @@ class Queues:
 
     def _holdable_offsets(self, offsets: Iterable[int], below: int) -> Iterator[int]:
         """Limit ascending offsets to those before `below` that can be held. A share group may have earlier ones."""
-        return takewhile(below.__gt__, dropwhile(self.whole_from.__gt__, offsets))
+        return takewhile(below.__gt__, dropwhile(self._holdable_from().__gt__, offsets))
 
     def _first_idle_offset(self, group: QueueGroup) -> int:
         """Return the lowest offset that a queue group must still read from the log to deliver it. Delayed, in-flight

@@ -15,12 +15,20 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED
+from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED, WHOLE_LOGS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, SeekResult
+from raftmq.core.partition.queues.commands import (
+    PROCESSED_KEY_BYTES_MAX,
+    Rejected,
+    RejectReason,
+    Resume,
+    Seek,
+    SeekResult,
+)
 from raftmq.core.partition.queues.delivery_state import QueueCounter, RecordState
-from raftmq.errors import InvalidArgument, OffsetOutOfRange, Outcome, RaftmqError, UnknownQueueGroup
+from raftmq.core.partition.queues.state_machine import KEPT_BY_SEEK_MAX
+from raftmq.errors import InvalidArgument, OffsetOutOfRange, Outcome, PreconditionFailed, RaftmqError, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.fan_out import (
     Answers,
@@ -292,10 +300,16 @@ class QueueAdminMethods:
         partition, record, group = await self._resolve_group_on_leader(request)
         if request.forget_record_ids:
             self._view.expect_cluster_version(DUE_TIMES)
-        op = Seek(
-            QueueId(record.id), await self._resolve_seek_offset(request, partition, context), request.forget_record_ids
-        )
+        offset = await self._resolve_seek_offset(request, partition, context)
+        keeps_dead_letters = self._view.image.cluster_version >= WHOLE_LOGS
+        op = Seek(QueueId(record.id), offset, request.forget_record_ids, keeps_dead_letters)
         answer = await group.execute(op, context.cap_to_remaining(LIMIT_MS))
+        if answer == Rejected(RejectReason.TOO_MANY_DEAD_LETTERS):
+            raise PreconditionFailed(
+                f"partition {partition.partition} has more dead letters before this position than the "
+                f"{KEPT_BY_SEEK_MAX} that a seek can keep: redrive or drop them first",
+                field="group",
+            )
         if not isinstance(answer, SeekResult):
             raise _group_deleted_error(record)
         response = queue_pb2.SeekGroupResponse(header=self._view.header(partition.group))

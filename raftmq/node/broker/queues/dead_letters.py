@@ -155,7 +155,8 @@ class DeadLetterCopier:
         parked_messages, following = await peek(
             leader, PeekRequest(RecordState.PARKED, 0, BATCH, unrouted=True, without=stuck)
         )
-        if group.settings.is_share and (gone := [parked.offset for parked in parked_messages if parked.is_gone]):
+        gone = [parked.offset for parked in parked_messages if parked.is_gone]
+        if gone and (group.settings.is_share or topic.settings.compacts):
             await leader.execute(
                 MarkDeadLettersRouted(leader.queue, gone, remove=True), self.limit_ms
             )  # removed while in flight

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any
 
 from raftmq.common import rpc_methods
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
     LeaderTarget,
@@ -29,9 +32,9 @@ class QueueGroupMethods:
     def __init__(self, view: MetadataView) -> None:
         self._view = view
 
-    def entries(self) -> list[MethodHandler]:
+    def entries(self, dispatcher: CallDispatcher) -> list[MethodHandler]:
         return [
-            unary(rpc_methods.SET_GROUP, self.set_group, target=self._route_set_group),
+            unary(rpc_methods.SET_GROUP, partial(self.set_group, dispatcher), target=self._route_set_group),
             controller_handler(rpc_methods.DELETE_GROUP, self.delete_group, topic="topic", group="group"),
             unary(rpc_methods.LIST_GROUPS, self.list_groups),
         ]
@@ -74,7 +77,9 @@ class QueueGroupMethods:
         expect_non_empty(request, group="group")
         return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
-    async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
+    async def set_group(
+        self, dispatcher: CallDispatcher, request: queue_pb2.SetGroupRequest, context: CallContext
+    ) -> queue_pb2.SetGroupResponse:
         groups = self._view.controller.queue_groups
         settings = settings_from_proto(request.settings)
         if not request.settings.kind and (existing_group := groups.find_group(request.topic, request.group)):
@@ -85,6 +90,10 @@ class QueueGroupMethods:
         group = await groups.set(
             change, context.cap_to_remaining(DECISION_LIMIT_MS), validate_only=request.validate_only
         )
+        if group.version == 1 and settings.start == "latest" and not request.validate_only:
+            # Each leader fixes the start when it first serves the group. A retry waits for that too.
+            asked = queue_pb2.DescribeGroupRequest(topic=request.topic, group=request.group)
+            await dispatcher.call(rpc_methods.DESCRIBE_GROUP, asked, CallContext(context.deadline, NODE))
         return queue_pb2.SetGroupResponse(header=self._view.controller_header(), group=self.info(request.topic, group))
 
     async def delete_group(

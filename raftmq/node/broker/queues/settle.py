@@ -23,8 +23,9 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import CallerKind
 from raftmq.common.ids import GroupId, PartitionId, ProducerId
 from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.feature_gates import WHOLE_WINDOWS
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
-from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
+from raftmq.core.records.batch import CheckedBatch, check_batch, generated_id, make_batch
 from raftmq.core.records.column_decoder import check_batch_has_keys
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -235,7 +236,7 @@ class SettleMethods:
         acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
         if not topic.settings.deletes:
             check_batch_has_keys(request.records, "records")
-        batch = _build_publish_batch(request, topic.settings.max_batch_bytes)
+        batch = _build_publish_batch(request, topic.settings.max_batch_bytes, self._view.image.cluster_version)
         append = AppendRequest(batch, acks_of(request), self._view.append_limits(topic))
         try:
             group = await self._view.queues.group(partition.group, record)
@@ -292,11 +293,15 @@ def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:
     return read_duration_ms(request, "delay", None, low=0, high=DELAY_MS_MAX)
 
 
-def _build_publish_batch(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
+def _build_publish_batch(
+    request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int, cluster_version: int
+) -> CheckedBatch:
     """Build the batch of records that an AckAndPublish request publishes. Its message id is a hash of the delivery
     tokens, so a retry has the same id.
     """
     message_id = f"ack-{sha256(b''.join(request.tokens)).hexdigest()[:32]}"
+    if cluster_version >= WHOLE_WINDOWS:  # before, the next leader may run a release that would not find the id
+        message_id = generated_id(message_id)
     batch = make_batch(request.records, message_id=message_id)
     return check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")
 

@@ -166,12 +166,15 @@ class Compactor:
         target = machine.compaction_target
         segment = replica.compaction_state.segment
         before, index = (Offset(0), LogIndex(1)) if target is None else (target.before, target.index)
+        most = self._compaction_limit(replica.id, machine)
+        if most < before:
+            return None  # a queue group is reading the compacted part, and needs its tombstones too
         planned = plan_compaction(
             replica.extents,
             wanted,
             folded=before,
             base_bytes=0 if segment is None else segment.size,
-            most=self._compaction_limit(replica.id, machine),
+            most=most,
             wall_ms=wall_ms,
             needed_from=needed_from,
             held_bytes_max=held_bytes_max,

@@ -212,7 +212,7 @@ class PartitionLeader(Leadership):
         self.enlistments = Enlistments()
         self.mirror = MirrorLeader(replica)
         self._machine = machine
-        self._producer_state_overlay = DeduplicationOverlay(machine.producers, machine.message_ids)
+        self._producer_state_overlay = DeduplicationOverlay(machine.producers, *machine.id_tables)
         self._last_persisted_index = LogIndex(0)
         self._depth_limiter = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
@@ -527,9 +527,10 @@ class PartitionLeader(Leadership):
         if not self.is_current or not self.group.can_serve() or self._producer_state_overlay.window == window:
             return False
         stamp = self.group.stamp(now, wall_ms)
-        body = commands.encode(commands.DeduplicationWindowCommand(window))
+        command = commands.DeduplicationWindowCommand(window)
+        draft = Proposal(commands.required_entry_version(command), 0, commands.encode(command), stamp=stamp)
         try:
-            index = self.group.propose(EntryKind.COMMAND, Proposal(commands.VERSION, 0, body, stamp=stamp))
+            index = self.group.propose(EntryKind.COMMAND, draft)
         except raft.RaftError:
             return False
         self._producer_state_overlay.note_window(window, index, stamp.log_tick)

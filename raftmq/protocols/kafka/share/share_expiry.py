@@ -1,4 +1,5 @@
-"""Deletes the share groups that have been unused for ``timeouts.offsets_retention_ms``.
+"""Deletes the share groups that have been unused for ``timeouts.offsets_retention_ms``. Without that setting, only
+groups that have no position in any topic expire.
 
 A group is unused while it has no members, no worker finishes its records, and it has no dead letters. Its coordinator
 adds up that time in the metadata, so the sum survives restarts, and the time for which a cluster is down is left out.
@@ -14,6 +15,7 @@ import structlog
 
 from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
+from raftmq.core.consumer_groups.state_machine import UNUSED_GROUP_MS
 from raftmq.core.metadata.feature_gates import GROUP_KINDS
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
@@ -36,13 +38,14 @@ class ShareGroupExpiry:
     """Expires the share groups that this node coordinates. A `retention_ms` of 0 keeps them all."""
 
     def __init__(
-        self, members: ShareMemberHandlers, store: ShareGroupStore, node: ClientContext, retention_ms: int
+        self, members: ShareMemberHandlers, store: ShareGroupStore, node: ClientContext, retention_ms: int | None
     ) -> None:
         self._members = members
         self._store = store
         self._privileged_context = node.with_node_permissions(privileged_calls.SHARE_GROUP_EXPIRY)
-        self._retention_ms = retention_ms
-        self._check_interval_ms = min(max(retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
+        self._keeps_positions = retention_ms is None
+        self._retention_ms = UNUSED_GROUP_MS if retention_ms is None else retention_ms
+        self._check_interval_ms = min(max(self._retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
 
     async def run(self) -> None:
         empty: dict[str, tuple[Term, int]] = {}
@@ -64,6 +67,8 @@ class ShareGroupExpiry:
 
     async def _advance_idle_time(self, name: str) -> None:
         """Account for one step in which the group had no members. The caller holds its lock, so that none can join."""
+        if self._keeps_positions and self._store.queue_groups(name):
+            return
         group = self._store.get(name)
         deliveries = 0
         is_needed = False

@@ -26,7 +26,7 @@ from raftmq.protocols.kafka import connection, server
 from raftmq.protocols.kafka.admin.configs import GROUP
 from raftmq.protocols.kafka.groups.find_coordinator import coordinator_raft_group
 from raftmq.protocols.kafka.session import KafkaSession
-from raftmq.protocols.kafka.share import share_fetches, share_members, share_sessions, share_store
+from raftmq.protocols.kafka.share import share_expiry, share_fetches, share_members, share_sessions, share_store
 from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
 from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, DELIVERY_LIMIT, LOCK_DURATION, OFFSET_RESET
 from raftmq.protocols.kafka.share.share_expiry import ShareGroupExpiry
@@ -535,6 +535,25 @@ def test_share_group_expires_only_if_it_has_no_members_grpc_consumers_or_dead_le
             assert {group.group for group in await client.queues.list_groups(topic)} == set(names) - {"left"}
 
     monkeypatch.setattr(server, "ShareGroupExpiry", lambda *parts: ShareGroupExpiry(*parts[:-1], 24_000))
+    with one_node() as cluster:
+        cluster.run(scenario())
+
+
+def test_by_default_an_unused_share_group_keeps_its_positions(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        await create_coordinators(cluster)
+        topic = await new_topic(cluster, 1)
+        async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
+            member = await ShareMember(kafka, "monthly", topic).join()
+            await member.fetch()
+            await member.leave()
+            await asyncio.sleep(40)
+            assert [group.group for group in await client.queues.list_groups(topic)] == ["monthly"]
+            await client.admin.delete_topic(topic)
+            await asyncio.sleep(40)
+            assert not cluster.sim.node_cores[0].controller.image.share_groups
+
+    monkeypatch.setattr(share_expiry, "UNUSED_GROUP_MS", 24_000)
     with one_node() as cluster:
         cluster.run(scenario())
 
