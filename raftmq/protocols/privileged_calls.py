@@ -62,6 +62,13 @@ RabbitMQ, the user needs only `create` on the queue and `write` on the destinati
 consume an existing topic gets its missing group, as with ``Receive``, and one who may create it can declare it as a
 stream."""
 
+AMQP_AUTO_DELETE = PrivilegedMethods(rpc_methods.DELETE_TOPIC)
+"""An auto-delete queue is deleted when its last consumer leaves, as the user who declared it has asked."""
+
+AMQP_STORE_QUEUE = PrivilegedMethods(rpc_methods.CREATE_TOPIC, rpc_methods.BIND)
+"""A durable queue that has been in memory so far gets its topic and its bindings. The users who declared and bound it
+were authorized then."""
+
 AMQP_IMPLICIT_EXCHANGES = PrivilegedMethods(rpc_methods.DECLARE_EXCHANGE, rpc_methods.DELETE_EXCHANGE)
 """The built-in exchanges (``amq.direct`` and the others) are created when an authorized binding first needs them, and
 an auto-delete exchange is deleted with its last binding. Clients expect both from the server."""

@@ -95,7 +95,7 @@ class Generator:
 
     def parks_dead_letters(self, queue: str) -> bool:
         declaration = self._declarations[queue]
-        is_durable = declaration.durable and not declaration.exclusive and not declaration.auto_delete
+        is_durable = declaration.durable and not declaration.exclusive
         return is_durable and "x-dead-letter-exchange" in declaration.arguments
 
     def clean_up(self) -> list[Any]:

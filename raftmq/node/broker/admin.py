@@ -88,7 +88,7 @@ class AdminService:
         settings: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
         groups = _parse_queue_groups(request)
         transient = self._view.routing.transient
-        if transient is not None and await transient.exists(request.name):
+        if transient is not None and await transient.exists(request.name, request.amqp_settings):
             raise InvalidArgument(f"the name {request.name} is in use by a transient AMQP queue", field="name")
         topic = await self._view.controller.create_topic(
             CreateTopic(

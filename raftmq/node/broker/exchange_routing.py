@@ -20,8 +20,10 @@ Headers = Sequence[tuple[str, bytes]]
 class TransientQueues(Protocol):
     """The interface to the transient (in-memory) AMQP queues on all nodes, which the AMQP listener implements."""
 
-    async def exists(self, name: str) -> bool:
-        """Return whether a transient queue has this name. Raise Unavailable if its node does not respond."""
+    async def exists(self, name: str, amqp_settings: str) -> bool:
+        """Return whether a transient queue has this name, unless a topic with `amqp_settings` would store that queue.
+        Raise Unavailable if its node does not respond.
+        """
 
     def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
         """Return the topics and the transient queues to which an exchange routes a record. Raises UnknownExchange."""

@@ -90,12 +90,17 @@ class Declaration:
 
     @property
     def is_durable(self) -> bool:
-        """Whether the queue is stored as a topic.
+        """Whether the queue must outlast a restart. An exclusive one ends with its connection anyway."""
+        return self.durable and not self.exclusive
 
-        The durable flag alone is not enough: Celery declares a durable auto-delete queue for each process that calls a
-        task.
+    @property
+    def is_stored_on_demand(self) -> bool:
+        """Whether a durable queue stays in memory until it has a persistent message or a binding.
+
+        Celery declares such a queue for the replies to each process that calls a task, and a topic for each would be
+        too expensive.
         """
-        return self.durable and not self.exclusive and not self.auto_delete
+        return self.auto_delete and "x-expires" in self.arguments
 
     @property
     def is_stream(self) -> bool:
@@ -275,7 +280,7 @@ def parse_queue_declaration(
         raise precondition_failed(
             f"invalid arg 'x-dead-letter-routing-key' for {queue}: x-dead-letter-exchange is not set"
         )
-    if (kind := queue_type(given)) in (QUORUM, STREAM) and not declared.is_durable:
+    if (kind := queue_type(given)) in (QUORUM, STREAM) and (auto_delete or not declared.is_durable):
         raise precondition_failed(
             f"invalid property for {queue}: a {kind} queue must be durable, and not exclusive or auto-delete"
         )
@@ -283,8 +288,9 @@ def parse_queue_declaration(
 
 
 def with_default_queue_type(declared: Declaration, default_queue_type: str) -> Declaration:
-    """Give a new queue the default queue type of its virtual host. As in RabbitMQ, a transient queue stays classic."""
-    if default_queue_type != QUORUM or not declared.is_durable or "x-queue-type" in declared.arguments:
+    """Give a new queue its virtual host's default type, unless it is transient or auto-delete, as in RabbitMQ."""
+    may_be_quorum = declared.is_durable and not declared.auto_delete
+    if default_queue_type != QUORUM or not may_be_quorum or "x-queue-type" in declared.arguments:
         return declared
     return replace(declared, arguments=dict(sorted({**declared.arguments, "x-queue-type": QUORUM}.items())))
 

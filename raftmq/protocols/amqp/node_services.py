@@ -16,6 +16,7 @@ from raftmq.core.metadata import feature_gates, incarnations
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.protocols.amqp.durable.auto_delete import AutoDeletion
 from raftmq.protocols.amqp.durable.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.queues.dead_letters import DeadLetterRoutes
@@ -61,10 +62,11 @@ class AmqpNode:
         )
         self.routes = Routes(context, directory, self.queues)
         self.topology: Topology = Topology(context, directory, self.gossip, self.queues)
+        self.auto_deletion = AutoDeletion(context, directory, self.gossip, self.queues, self.topology)
         self.delayed = DelayedMessages(context, self.queues, self.routes)
-        self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes, self.delayed)
+        self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes, self.delayed, self.topology)
         self.bridge = TransientQueueBridge(context, self.queues, self.routes)
-        self._remote_server = RemoteQueueServer(context, self.queues)
+        self._remote_server = RemoteQueueServer(context, self.queues, self.topology.store_local_queue)
         self._image = MetadataImage()
         self._ready = asyncio.Event()
 

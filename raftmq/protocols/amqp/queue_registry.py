@@ -4,7 +4,8 @@ A name is looked up among the topics, then in this node's memory, and then on ot
 has a queue, and a server-generated name also contains its node.
 
 A topic cannot be created with the name of a transient queue, because the controller's leader looks the name up here
-first. Only if both are created at the same moment, or their nodes cannot reach each other, does the topic win.
+first. Only if both are created at the same moment, or their nodes cannot reach each other, does the topic win. The
+exception is the topic for a durable queue that has been in memory so far, which takes over its messages and consumers.
 
 To claim a name, a node announces it to the others and then checks for a competing claim. Of two concurrent claims, at
 least one node sees the other's: each node records a claim before it responds, and checks only after all responses. A
@@ -26,6 +27,7 @@ import structlog
 from raftmq.common.ids import NodeId
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata import incarnations, virtual_hosts
+from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
@@ -69,6 +71,11 @@ def redact_name(name: str) -> str:
     return f"{name[:-_HIDDEN]}..." if is_generated_name(name) else name
 
 
+def _stores(source: Topic | MemoryQueue | RemoteQueue | None, queue: Queue) -> bool:
+    """Return whether `source` is the topic that was created for the in-memory `queue`."""
+    return isinstance(source, Topic) and queue.declared.is_durable and source.label == queue.declared.label
+
+
 class Queues:
     """The registry of the durable and transient queues that this node knows, keyed by their broker names.
 
@@ -95,6 +102,8 @@ class Queues:
         self._nodes: dict[NodeId, PeerPublisher] = {}
         self._leased_queues: WeakValueDictionary[str, LeasedQueue | Stream] = WeakValueDictionary()
         """An entry lives as long as a consumer, a message or a task refers to it."""
+        self.deletions: dict[str, asyncio.Task[None]] = {}
+        """The tasks that delete stored auto-delete queues, by queue."""
 
     # -- finding -----------------------------------------------------------------------------------------------------
 
@@ -117,6 +126,17 @@ class Queues:
         remote = RemoteQueue(key, home, self._nodes[home.node])
         remote.declared = self._with_policy(key, home.declared)
         return remote
+
+    def is_unstored(self, key: str) -> bool:
+        """Return whether `key` is a durable queue that is in a node's memory, and can be stored.
+
+        One with a generated name cannot, because its users need no ACLs while it is in memory.
+        """
+        image = self._context.cluster.image
+        if key in image.topics or image.cluster_version < DURABLE_AUTO_DELETE:
+            return False
+        queue = self.in_memory.get(key) or self._directory.home(key)
+        return queue is not None and queue.declared.is_durable and not is_generated_name(key)
 
     def _with_policy(self, key: str, declared: Declaration) -> Declaration:
         """Return a transient queue's declaration with its matching policy applied. Direct reply-to queues have no
@@ -147,9 +167,9 @@ class Queues:
         source = self.target(key)
         if source is None or isinstance(source, MemoryQueue):
             return source
+        self._end_leased_queue_if_stale(key)
         queue = self._leased_queues.get(key)
-        if queue is None or queue.is_gone or queue.source.identity != source.identity:
-            self._end_leased_queue_if_stale(key)
+        if queue is None or queue.is_gone:
             if isinstance(source, Topic) and source.declared.is_stream:
                 queue = Stream(self._context, key, self.on_consumers_changed, source)
             else:
@@ -164,6 +184,8 @@ class Queues:
         With `is_expected`, first catch up with the controller if the name is unknown, because a topic may just have
         been created.
         """
+        if (deletion := self.deletions.get(key)) is not None:
+            await asyncio.wait({deletion})
         if is_expected and self.target(key) is None:
             await self._context.cluster.catch_up(CATCH_UP_MS)
         while True:  # a claim that is withdrawn may be followed by another
@@ -311,7 +333,8 @@ class Queues:
         queue.end()
         self._directory.routes_version += 1
         self._directory.set_queue(queue.key, None)
-        self._directory.set_consumer_count(queue.key, 0, is_exclusive=False)
+        if queue.successor is None:
+            self._directory.set_consumer_count(queue.key, 0, is_exclusive=False)
         for text in queue.bindings:
             self._directory.set_binding(queue.key, text, is_bound=False)
         return queue.bindings
@@ -319,6 +342,8 @@ class Queues:
     # -- events ------------------------------------------------------------------------------------------------------
 
     def on_consumers_changed(self, queue: Queue) -> None:
+        if queue.successor is not None:
+            return
         is_here = isinstance(queue, MemoryQueue)
         if not queue.declared.exclusive and not (is_here and queue.is_gone):
             first = next(iter(queue.consumers), None)
@@ -328,7 +353,7 @@ class Queues:
             self._auto_delete_if_abandoned(queue)
 
     def _auto_delete_if_abandoned(self, queue: MemoryQueue) -> None:
-        if queue.is_gone:
+        if queue.is_gone or queue.successor is not None:
             return
         if queue.local_consumer_count() or self._directory.consumers(queue.key):
             queue.had_consumers = True
@@ -351,6 +376,9 @@ class Queues:
         if (queue := self._leased_queues.get(key)) is not None and not queue.is_gone:
             source = self.target(key)
             if source is None or isinstance(source, MemoryQueue) or source.identity != queue.source.identity:
+                if isinstance(queue.source, RemoteQueue) and _stores(source, queue):
+                    del self._leased_queues[key]
+                    queue.successor = self.find_local(key)
                 queue.end()
 
     def resolve_name_conflicts(self) -> None:
@@ -372,7 +400,7 @@ class Queues:
         """Apply changed policies to the transient queues that this node has or consumes, a few at a time."""
         size = names_per_batch(self._context.cluster.image.ranked_policies)
         for done, queue in enumerate([*self.in_memory.values(), *self._leased_queues.values()], 1):
-            if not (queue.is_gone or queue.declared.is_durable):
+            if not (queue.is_gone or queue.key in self._context.cluster.image.topics):
                 declared = self._with_policy(queue.key, queue.declared)
                 if not isinstance(queue, MemoryQueue):
                     queue.declared = declared
@@ -409,9 +437,26 @@ class Queues:
                 self._directory.routes_version += 1
                 if (leased := self._leased_queues.get(key)) is not None:
                     leased.declared = topic.declared
-        for key in [key for key in self.in_memory if key in image.topics]:
-            self._delete_on_name_conflict(self.in_memory[key], "a topic")
+        for key, leased in list(self._leased_queues.items()):
+            if isinstance(leased.source, RemoteQueue) and key in image.topics:
+                self._end_leased_queue_if_stale(key)
+        for queue in [queue for key, queue in self.in_memory.items() if key in image.topics and not queue.successor]:
+            self._give_way_to_topic(queue)
         self._unbind_from_deleted_exchanges(before, image)
+
+    def _give_way_to_topic(self, queue: MemoryQueue) -> None:
+        topic = self.target(queue.key)
+        if topic is None or not _stores(topic, queue) or (successor := self.find_local(queue.key)) is None:
+            self._delete_on_name_conflict(queue, "a topic")
+            return
+        queue.hand_over(successor, topic)
+        self._context.spawn(self._remove_when_all_nodes_know_its_topic(queue))
+
+    async def _remove_when_all_nodes_know_its_topic(self, queue: MemoryQueue) -> None:
+        """A node that found the queue gone before it knew the topic would cancel its consumers."""
+        async with queue.storing:
+            await self._gossip.sync(self._context.cluster.image.version)
+            self._remove(queue)
 
     def _unbind_from_deleted_exchanges(self, before: MetadataImage, image: MetadataImage) -> None:
         """Remove the bindings to exchanges that were deleted, even if their names are in use again."""

@@ -30,6 +30,7 @@ from raftmq.protocols.amqp.wire.errors import not_found
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.settings import DELAY_MS_MAX
 
+_PERSISTENT = b"\2"
 REMEMBERED_MAX = 10_000
 FRESH_S = 1.0
 """For this long after the controller has confirmed this node's metadata, an empty route is trusted."""
@@ -53,6 +54,12 @@ class Route:
     """The additional routing keys, if the message may be delayed and routed again."""
     deleted_keys: tuple[str, ...] = ()
     """The targets whose AMQP queue was deleted, and whose topic remains for other readers."""
+    unstored_keys: tuple[str, ...] = ()
+    """The targets that are durable, but still in a node's memory."""
+
+    def must_store_queues(self, envelope: Envelope) -> bool:
+        """Return whether the message is persistent, and a target must get its topic before it may take it."""
+        return bool(self.unstored_keys) and envelope.properties.get("delivery_mode") == _PERSISTENT
 
     def delay_ms(self, envelope: Envelope) -> int:
         """Return the delay that the header ``x-delay`` asks for. It may be any kind of number, or one as text."""
@@ -232,7 +239,16 @@ class Routes:
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
         topics = self._context.cluster.image.topics
         deleted = tuple(key for key in queues if key in topics and was_deleted(topics[key], AMQP))
-        return Route(targets, is_internal, may_delay, fills_memory, keys=tuple(queues), deleted_keys=deleted)
+        unstored = tuple(filter(self._queues.is_unstored, queues))
+        return Route(
+            targets,
+            is_internal,
+            may_delay,
+            fills_memory,
+            keys=tuple(queues),
+            deleted_keys=deleted,
+            unstored_keys=unstored,
+        )
 
     def with_overflow_policy(self, key: str, queue: PublishTarget) -> PublishTarget:
         """Return `queue`, wrapped to dead-letter the messages that it rejects if its overflow policy is

@@ -19,12 +19,13 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import cross_protocol_queues, streams, virtual_hosts
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.feature_gates import batch_bytes_max, supported_settings
+from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE, batch_bytes_max, supported_settings
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
     NotFound,
     RaftmqError,
+    Unavailable,
     UnexpectedVersion,
     UnknownBinding,
     UnknownExchange,
@@ -49,7 +50,7 @@ from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import Queue
 from raftmq.protocols.amqp.session import AmqpSession
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory, serialize_binding
+from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory, parse_binding, serialize_binding
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
@@ -75,12 +76,13 @@ class Topology:
         self, context: AmqpContext, directory: TransientQueueDirectory, gossip: DirectoryGossip, queues: Queues
     ) -> None:
         self._implicit_exchange_broker = context.with_node_permissions(privileged_calls.AMQP_IMPLICIT_EXCHANGES)
+        self._context = context
         self._cluster = context.cluster
         self._directory = directory
         self._gossip = gossip
         self._queues = queues
 
-    async def _wait_for_propagation(self) -> None:
+    async def wait_for_propagation(self) -> None:
         """Wait until all reachable nodes have the controller's current metadata."""
         await self._cluster.catch_up(CATCH_UP_MS)
         await self._gossip.sync(self._cluster.image.version)
@@ -153,16 +155,22 @@ class Topology:
                 return queue
             if is_named and wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"queue name '{wanted.name}' contains reserved prefix 'amq.*'")
-            await session.require_and_audit_denial(*_permissions_to_declare(key, wanted))
+            is_stored = self._is_stored_at_once(wanted, is_named=is_named)
+            await session.require_and_audit_denial(*_permissions_to_declare(key, wanted, is_stored=is_stored))
             if not is_named:
                 session.require_any_permission()
-            if wanted.is_durable:
+            if is_stored:
                 await self._create_topic(session, key, await self._with_default_queue_type(session.vhost, wanted))
             elif key not in self._queues.in_memory:
                 created = self._queues.add(key, wanted, session if wanted.exclusive else None)
                 if await self._queues.claim_name(created):
                     return created
                 await asyncio.sleep(random.uniform(0.005, 0.05))  # a competing node may withdraw too
+
+    def _is_stored_at_once(self, wanted: Declaration, *, is_named: bool) -> bool:
+        if wanted.auto_delete and self._cluster.image.cluster_version < DURABLE_AUTO_DELETE:
+            return False
+        return wanted.is_durable and not (wanted.is_stored_on_demand and is_named)
 
     async def _with_default_queue_type(self, vhost: VirtualHost, wanted: Declaration) -> Declaration:
         """Apply the default queue type, which may just have been set through another node."""
@@ -178,7 +186,7 @@ class Topology:
             await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(
                 rpc_methods.CREATE_TOPIC, request
             )
-        await self._wait_for_propagation()
+        await self.wait_for_propagation()
 
     async def _create_queue_group_early(self, session: AmqpSession, key: str) -> None:
         """Create a topic's AMQP work queue (queue group "amqp") now, instead of when the first AMQP consumer arrives.
@@ -200,7 +208,7 @@ class Topology:
         await self._cluster.catch_up(CATCH_UP_MS)
         if (topic := self._topic_without_queue_group(key)) is not None and not self._topic_of_deleted_queue(key):
             await self._set_queue_group(session, topic, effective_declaration(topic).original)
-            await self._wait_for_propagation()
+            await self.wait_for_propagation()
 
     async def _set_queue_group(self, session: AmqpSession, topic: TopicRecord, declared: Declaration) -> None:
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
@@ -219,9 +227,9 @@ class Topology:
         before each partition knows where the new group starts, and an interrupted declaration is simply repeated.
         """
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
-        declarations.require_equivalent(
-            Declaration(wanted.name, arguments=wanted.arguments if is_own else {}), wanted, session.vhost
-        )
+        auto_delete = is_own and wanted.auto_delete and self._cluster.image.cluster_version >= DURABLE_AUTO_DELETE
+        possible = Declaration(wanted.name, auto_delete=auto_delete, arguments=wanted.arguments if is_own else {})
+        declarations.require_equivalent(possible, wanted, session.vhost)
         await session.require_and_audit_denial(*_permissions_to_declare(topic.name, wanted))
         is_claimed = cross_protocol_queues.is_claimed_by_others(self._cluster.image, topic, GROUP)
         if "x-expires" in wanted.arguments and is_claimed:
@@ -229,7 +237,7 @@ class Topology:
             raise precondition_failed(f"invalid arg 'x-expires' for {queue}: other protocols use this queue")
         elevated = session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE)
         await self._set_queue_group(session, topic, wanted)
-        await self._wait_for_propagation()
+        await self.wait_for_propagation()
         await elevated.change(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest(topic=topic.name, group=GROUP))
         request = admin_pb2.AlterTopicRequest(
             name=topic.name, amqp_settings=wanted.label if is_own else "", expected_version=topic.version
@@ -238,7 +246,7 @@ class Topology:
             request.unused.FromMilliseconds(life_ms)
         with suppress(UnexpectedVersion):  # the caller checks the topic again
             await elevated.change(rpc_methods.ALTER_TOPIC, request)
-        await self._wait_for_propagation()
+        await self.wait_for_propagation()
 
     async def _adopt_topic_as_stream(self, session: AmqpSession, topic: TopicRecord, wanted: Declaration) -> None:
         """Make an existing topic a stream.
@@ -265,7 +273,7 @@ class Topology:
             request.amqp_settings = replace(wanted, is_adopted=True).label
         with suppress(UnexpectedVersion):  # the caller checks the topic again
             await elevated.change(rpc_methods.ALTER_TOPIC, request)
-        await self._wait_for_propagation()
+        await self.wait_for_propagation()
 
     async def purge_queue(self, session: AmqpSession, name: str) -> int:
         """Remove the messages that are ready for AMQP consumers, and return their number."""
@@ -311,14 +319,51 @@ class Topology:
         elif (remote := _as_remote_queue(queue)) is not None:
             await remote.call(QueueOperation.DELETE)
         else:
-            sources = self._source_exchanges(topic=queue.key)
+            sources = self.source_exchanges(topic=queue.key)
             request = admin_pb2.DeleteTopicRequest(name=queue.key, protocol=GROUP)
             if (topic := self._cluster.image.topics.get(queue.key)) is not None:
                 request.topic_id = topic.topic_id  # this node may not know yet that the queue was replaced
             with suppress(UnknownTopic):
                 await session.change(rpc_methods.DELETE_TOPIC, request)
-            await self._wait_for_propagation()
+            await self.wait_for_propagation()
             await self.delete_unbound_exchanges(sources)
+
+    async def store_queues(self, keys: Iterable[str]) -> None:
+        """Give the durable queues among `keys` that are still in a node's memory their topics.
+
+        That node does the work, so that the messages that it holds are stored before any that follow this call.
+        """
+        for key in keys:
+            queue = self._queues.target(key) if self._queues.is_unstored(key) else None
+            if isinstance(queue, MemoryQueue):
+                await self.store_local_queue(queue)
+            elif isinstance(queue, RemoteQueue):
+                await queue.flush()
+                with suppress(NotFound):  # it has just been stored, or deleted
+                    await queue.call(QueueOperation.STORE)
+                if not await self._cluster.catch_up(CATCH_UP_MS) and self._queues.is_unstored(key):
+                    raise Unavailable("this node cannot reach the controller leader")
+                self._queues.follow_metadata()
+
+    async def store_local_queue(self, queue: MemoryQueue) -> None:
+        """Create the topic and bindings of a durable queue of this node. ``Queues`` then hands the queue over to it."""
+        broker = self._context.with_node_permissions(privileged_calls.AMQP_STORE_QUEUE)
+        bindings = [parse_binding(text, queue.key) for text in queue.bindings]
+        request = create_topic_request(queue.key, queue.declared.original, self._cluster.image.cluster_version)
+        async with queue.storing:
+            if queue.is_gone and queue.successor is None:
+                return
+            with suppress(AlreadyExists):
+                await broker.call(rpc_methods.CREATE_TOPIC, request, retry=True)
+            for exchange, binding in bindings:
+                with suppress(UnknownExchange):
+                    bind = exchanges_pb2.BindRequest(exchange=exchange, binding=binding_to_proto(binding), brief=True)
+                    await broker.call(rpc_methods.BIND, bind, retry=True)
+            await self.wait_for_propagation()
+        if (successor := queue.successor) is not None:
+            await successor.flush()
+        elif not queue.is_gone:
+            raise Unavailable("this node cannot reach the controller leader")
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
 
@@ -336,7 +381,7 @@ class Topology:
             await self._implicit_exchange_broker.call(
                 rpc_methods.DECLARE_EXCHANGE, _declare_exchange_request(key, Declaration(name, type=BUILT_IN[name]))
             )
-            await self._wait_for_propagation()
+            await self.wait_for_propagation()
             exchange = await self._find_exchange(key)
         if exchange is None:
             raise not_found("exchange", name, vhost)
@@ -367,7 +412,7 @@ class Topology:
             request.alternate_exchange = alternate if alternate in exchanges and alternate != key else ""
             with suppress(AlreadyExists):
                 await session.change(rpc_methods.DECLARE_EXCHANGE, request)
-            await self._wait_for_propagation()
+            await self.wait_for_propagation()
         present = await self._require_exchange(session.vhost, wanted.name)
         existing = exchange_declaration_of(present)
         if (
@@ -390,16 +435,16 @@ class Topology:
         if if_unused and self._has_bindings(exchange):
             raise precondition_failed(f"{describe_resource('exchange', name, session.vhost)} in use")
         request.force = ("", exchange.name) in self._cluster.image.ways
-        sources = self._source_exchanges(exchange=exchange.name)
+        sources = self.source_exchanges(exchange=exchange.name)
         with suppress(UnknownExchange):
             await session.change(rpc_methods.DELETE_EXCHANGE, request)
-        await self._wait_for_propagation()
+        await self.wait_for_propagation()
         await self.delete_unbound_exchanges(sources)
 
     def _has_bindings(self, exchange: ExchangeRecord) -> bool:
         return bool(exchange.bindings) or self._directory.has_bindings(exchange.name)
 
-    def _source_exchanges(self, topic: str = "", exchange: str = "") -> list[str]:
+    def source_exchanges(self, topic: str = "", exchange: str = "") -> list[str]:
         """Return the exchanges that have a binding to this topic or exchange."""
         return [
             source for source, binding in self._cluster.image.ways.get((topic, exchange), ()) if binding is not None
@@ -418,13 +463,13 @@ class Topology:
                 and exchange_declaration_of(exchange).auto_delete
                 and not self._has_bindings(exchange)
             ):
-                waiting += self._source_exchanges(exchange=exchange.name)
+                waiting += self.source_exchanges(exchange=exchange.name)
                 try:
                     request = exchanges_pb2.DeleteExchangeRequest(name=exchange.name, force=True)
                     await self._implicit_exchange_broker.call(rpc_methods.DELETE_EXCHANGE, request)
                 except RaftmqError:
                     return
-                await self._wait_for_propagation()
+                await self.wait_for_propagation()
 
     # -- bindings ----------------------------------------------------------------------------------------------------
 
@@ -450,6 +495,9 @@ class Topology:
         try:
             queue = await self.queue(session, request.name, None) if to_queue else None
             source = await self._require_exchange(session.vhost, request.source)
+            if queue is not None and is_bound and self._queues.is_unstored(key):
+                await self.store_queues([key])
+                queue = await self.queue(session, request.name, None)
             if queue is None:
                 await self._require_exchange(session.vhost, request.name)
         except AmqpError as error:
@@ -468,7 +516,7 @@ class Topology:
             change.binding.CopyFrom(binding_to_proto(binding))
             with suppress(UnknownBinding):
                 await session.change(method, change)
-            await self._wait_for_propagation()
+            await self.wait_for_propagation()
             await self.delete_unbound_exchanges(() if is_bound else [source.name])
 
 
@@ -505,16 +553,16 @@ def _declare_exchange_request(key: str, declared: Declaration) -> exchanges_pb2.
     return exchanges_pb2.DeclareExchangeRequest(name=key, kind=kind, label=declared.label, brief=True)
 
 
-def _permissions_to_declare(key: str, declared: Declaration) -> list[Permission]:
+def _permissions_to_declare(key: str, declared: Declaration, *, is_stored: bool = True) -> list[Permission]:
     """Return the permissions needed to declare a queue.
 
-    A durable queue with ``x-expires`` also needs the permission `delete`, as it does over gRPC.
+    A stored queue with ``x-expires`` also needs the permission `delete`, as it does over gRPC.
     """
     required = [
-        permissions.to_create(key, is_durable=declared.is_durable),
+        permissions.to_create(key, is_durable=is_stored),
         *_dead_letter_permissions(VirtualHost.from_broker_name(key), declared),
     ]
-    if declared.is_durable and "x-expires" in declared.arguments:
+    if is_stored and "x-expires" in declared.arguments:
         required.append(permissions.to_delete(key))
     return required
 

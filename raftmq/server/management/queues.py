@@ -123,7 +123,7 @@ def _declaration_fields(view: ClusterView, topic: TopicRecord) -> Row:
         "vhost": view.vhosts[prefix_of(topic.name)].name,
         "type": queue_type(declared.arguments) if parse_stored_declaration(topic.settings.amqp_settings) else QUORUM,
         "durable": True,
-        "auto_delete": False,
+        "auto_delete": declared.auto_delete,
         "exclusive": False,
         "arguments": dict(declared.arguments),
         "policy": (policy and policy.name) or None,

@@ -182,7 +182,7 @@ async def definitions(view: ClusterView) -> Row:
             "name": effective_declaration(topic).name,
             "vhost": view.vhosts[prefix_of(topic.name)].name,
             "durable": True,
-            "auto_delete": False,
+            "auto_delete": effective_declaration(topic).auto_delete,
             "arguments": _exported_arguments(view, topic),
         }
         async for topic in iterate_with_pauses(await _amqp_queues(view))

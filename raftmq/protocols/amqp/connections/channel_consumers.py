@@ -88,7 +88,12 @@ class Consumer:
         self.last_turn = self._subscriber.connection.activity.delivered
 
     def on_queue_deleted(self) -> None:
-        self._subscriber.notify_cancelled(self)
+        if (successor := self.queue.successor) is None:
+            self._subscriber.notify_cancelled(self)
+            return
+        self.queue = successor
+        successor.add(self)
+        successor.deliver_ready()
 
 
 class ChannelSubscriber:
@@ -125,6 +130,7 @@ class ChannelSubscriber:
             ),
             channel.close_with,
         )
+        self._deletions: set[asyncio.Task[None]] = set()
         self._last_delivery_tag = 0
         self._queues_with_new_credit: dict[Queue, None] = {}
         """The queues of the consumers that have gained credit since the last round of deliveries."""
@@ -170,6 +176,7 @@ class ChannelSubscriber:
             await self._node.gossip.sync()
             if queues.consumers(queue.key) > 1 and (request.exclusive or queues.is_in_exclusive_use(queue)):
                 raise in_use
+        queue = consumer.queue  # it may have been stored meanwhile
         if queue.is_gone:
             raise not_found("queue", request.name, self._vhost)
         self._channel.reply(request, "basic.consume_ok", tag=request.tag)
@@ -219,6 +226,7 @@ class ChannelSubscriber:
             consumer.queue.deliver_ready()  # another consumer may now be the active one
             if not consumer.queue.declared.exclusive:
                 await self._node.gossip.sync()
+            await self._wait_for_deletions()
         self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
 
     def _remove_consumer(self, consumer: Consumer) -> None:
@@ -227,6 +235,16 @@ class ChannelSubscriber:
             self._channel.reply_queue = b""
         self.touched.add(consumer.queue)
         consumer.queue.remove(consumer)
+        if not self.connection.is_forced_to_close and (
+            deletion := self._node.auto_deletion.on_consumer_left(consumer.queue)
+        ):
+            self._deletions.add(deletion)
+
+    async def _wait_for_deletions(self) -> None:
+        """Wait until the auto-delete queues whose last consumer was on this channel are gone."""
+        deletions, self._deletions = self._deletions, set()
+        if deletions:
+            await asyncio.wait(deletions)
 
     def notify_cancelled(self, consumer: Consumer) -> None:
         """Notify the client that the consumer's queue is gone.
@@ -435,6 +453,7 @@ class ChannelSubscriber:
         self.touched = QueueSet()
         for queue in touched:
             await queue.flush()
+        await self._wait_for_deletions()
 
     # -- transactions and closing ------------------------------------------------------------------------------------
 

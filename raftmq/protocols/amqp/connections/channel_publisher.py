@@ -187,6 +187,7 @@ class ChannelPublisher:
             route is None
             or self._context.calls.quotas.active
             or (route.fills_memory and self._context.is_transient_memory_full)
+            or (route.unstored_keys and route.must_store_queues(envelope))
         ):
             return self._throttle_and_publish(envelope, keys, body, is_mandatory, size)
         self._send_or_hold_until_commit(route, envelope, body, is_mandatory, size)
@@ -201,6 +202,9 @@ class ChannelPublisher:
             route = routes.route_locally(self._vhost, envelope, keys) or await routes.route_after_refresh(
                 self._vhost, envelope, keys
             )
+            if route.must_store_queues(envelope) and not route.is_internal:
+                await self._node.topology.store_queues(route.unstored_keys)
+                route = routes.refresh_route(route)
             if self.held is None:
                 await self._wait_for_queue_memory(route)
         except BaseException:

@@ -446,6 +446,7 @@ class AmqpConnection(BaseConnection):
         self.log_error(error)
         self._send_method("connection.close", **close_method_fields(error, method))
         self._is_closing = True
+        self.is_forced_to_close = error.code is Code.CONNECTION_FORCED
         for channel in self.channels.values():
             channel.end()
         self._start_cleanup()

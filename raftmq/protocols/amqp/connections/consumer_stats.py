@@ -10,7 +10,10 @@ from raftmq.protocols.amqp.connections.channel import Channel
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.protocols.amqp.queue_registry import redact_name
+from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import Queue
+from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.transient.remote_client import RemoteQueue
 from raftmq.protocols.amqp.wire.field_tables import Table
 from raftmq.protocols.connection_stats import TransportActivity
 
@@ -80,13 +83,16 @@ def _consumers_of(subscriber: ChannelSubscriber, now: float) -> Iterable[Consume
 
 
 def _consumer_state(queue: Queue, consumer: Consumer | None) -> ConsumerState:
+    is_transient = isinstance(queue, MemoryQueue) or (
+        isinstance(queue, LeasedQueue) and isinstance(queue.source, RemoteQueue)
+    )
     return ConsumerState(
-        topic=queue.key if queue.declared.is_durable else redact_name(queue.key),
+        topic=redact_name(queue.key) if is_transient else queue.key,
         group="" if queue.declared.is_stream else GROUP,
         name="" if consumer is None else consumer.tag,
         is_queue=not queue.declared.is_stream,
         queue_name=redact_name(queue.declared.name),
-        is_transient=not queue.declared.is_durable,
+        is_transient=is_transient,
         prefetch=0 if consumer is None else consumer.prefetch,
         no_ack=consumer is not None and consumer.no_ack,
         is_exclusive=consumer is not None and consumer.is_exclusive,

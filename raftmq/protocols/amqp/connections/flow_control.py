@@ -36,6 +36,8 @@ class FlowControl(asyncio.Protocol):
         self.takes_messages = False
         """Whether messages may be delivered to its consumers now."""
         self.is_lost = False
+        self.is_forced_to_close = False
+        """Whether the node has closed the connection with CONNECTION_FORCED, after which clients reconnect."""
         self.is_reading = True
         self._transport: asyncio.Transport
         self._write_buffer: list[bytes] = []

@@ -28,6 +28,7 @@ from raftmq.protocols.amqp.queues.x_death import REJECTED, closes_cycle, dead_le
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import OverflowDeadLetterTarget, Route, Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.topology import Topology
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
@@ -38,7 +39,8 @@ _REASONS = {"EXPIRED": "expired", "OVERFLOWED": "maxlen", "TOO_MANY_DELIVERIES":
 class DeadLetterRoutes:
     """Routes the dead letters of durable and transient queues through their dead-letter exchanges."""
 
-    def __init__(self, context: AmqpContext, routes: Routes, delayed: DelayedMessages) -> None:
+    def __init__(self, context: AmqpContext, routes: Routes, delayed: DelayedMessages, topology: Topology) -> None:
+        self._topology = topology
         self._context = context
         self._routes = routes
         self._delayed_messages = delayed
@@ -123,6 +125,9 @@ class DeadLetterRoutes:
                 route = self._routes.route_locally(vhost, envelope, keys) or await self._routes.route_after_refresh(
                     vhost, envelope, keys
                 )
+                if route.must_store_queues(envelope):
+                    await self._topology.store_queues(route.unstored_keys)
+                    route = self._routes.refresh_route(route)
                 if route.rejection or (route.fills_memory and self._context.is_transient_memory_full):
                     break
                 outcomes.append(asyncio.get_running_loop().create_future())

@@ -84,6 +84,8 @@ class Queue(ABC):
             else ConsumerRotation()
         )
         self.is_gone = False
+        self.successor: Queue | None = None
+        """The stored queue that has taken over from this one, which was in memory. Consumers move to it."""
         self._changed = changed
 
     def local_consumer_count(self) -> int:
@@ -102,6 +104,9 @@ class Queue(ABC):
     def end(self) -> None:
         """Mark the queue as deleted or unreadable, and cancel its consumers."""
         self.is_gone = True
+        self._dismiss_consumers()
+
+    def _dismiss_consumers(self) -> None:
         for consumer in list(self.consumers):
             self.remove(consumer)
             consumer.on_queue_deleted()

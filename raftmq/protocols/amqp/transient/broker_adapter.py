@@ -43,9 +43,11 @@ class TransientQueueBridge:
         self._queues = queues
         self._routes = routes
 
-    async def exists(self, name: str) -> bool:
+    async def exists(self, name: str, amqp_settings: str) -> bool:
         queue = await self._queues.find(name, is_expected=False)
-        return queue is not None and name not in self._context.cluster.image.topics
+        if queue is None or name in self._context.cluster.image.topics:
+            return False
+        return not (self._queues.is_unstored(name) and queue.declared.label == amqp_settings)
 
     def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
         route = self._routes.router().route(exchange, routing_key, headers)

@@ -72,6 +72,13 @@ def serialize_binding(exchange: str, binding: Binding) -> str:
     return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
 
 
+def parse_binding(text: str, destination: str) -> tuple[str, Binding]:
+    """Return the exchange of a serialized binding, and the binding with `destination` as its topic."""
+    exchange, key, listed, any_of, label = json.loads(text)
+    headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
+    return exchange, Binding(destination, "", key, headers, any_of, label)
+
+
 def exchange_of_binding(text: str) -> str:
     return str(json.loads(text)[0])
 
@@ -246,9 +253,7 @@ class TransientQueueDirectory:
         return True
 
     def _update_binding_index(self, node: NodeId, queue: str, text: str, *, is_bound: bool) -> None:
-        exchange, key, listed, any_of, label = json.loads(text)
-        headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
-        binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
+        exchange, binding = parse_binding(text, f"{node}:{queue}")
         before = self._bindings.get(exchange) or Bindings()
         self._bindings[exchange] = (
             before.with_changes(added=[binding]) if is_bound else before.with_changes(removed=[binding])

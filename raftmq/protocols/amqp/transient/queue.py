@@ -21,7 +21,7 @@ from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, BacklogS
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, PublishTarget, Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
@@ -91,7 +91,29 @@ class MemoryQueue(Queue):
         """The expiry that the timer is set for. On uvloop, a timer that is already due cannot report its time."""
         self._idle_expiry_timer: asyncio.TimerHandle | None = None
         self._delayed_message_timers: dict[Message, asyncio.TimerHandle] = {}
+        self._topic: PublishTarget | None = None
+        """Where all messages go after ``hand_over``."""
+        self.storing = asyncio.Lock()
+        """Held while the queue's topic and bindings are created. Its own bindings must stay in force until then."""
         self.apply_policy(declared)
+
+    def hand_over(self, successor: Queue, topic: PublishTarget) -> None:
+        """Move the ready messages and this node's consumers to the topic that now stores the queue.
+
+        A message in flight is still settled here, and follows if it is requeued.
+        """
+        self.successor, self._topic = successor, topic
+        self._dismiss_consumers()
+        while self._ready:
+            self._push(self._pop())
+        now_s = asyncio.get_running_loop().time()
+        for message, timer in self._delayed_message_timers.items():
+            self._context.bytes_in_memory -= _message_memory_bytes(message)
+            topic.put(
+                message.envelope, message.body, Receipt(lambda _: None), max(1, int(1000 * (timer.when() - now_s)))
+            )
+            timer.cancel()
+        self._delayed_message_timers.clear()
 
     def apply_policy(self, declared: Declaration) -> None:
         """Use the arguments that are now in force. As in RabbitMQ, messages keep the TTL that they arrived with."""
@@ -157,6 +179,9 @@ class MemoryQueue(Queue):
             )
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        if self._topic is not None:
+            self._topic.put(envelope, body, Receipt(lambda _: None), delay_ms)
+            return
         if self.is_gone:
             return
         if self._rejects:
@@ -190,6 +215,10 @@ class MemoryQueue(Queue):
         self.deliver_ready()
 
     def _push(self, message: Message) -> None:
+        if self._topic is not None:
+            self._context.bytes_in_memory -= _message_memory_bytes(message)
+            self.put(message.envelope, message.body, Receipt(lambda _: None))
+            return
         heapq.heappush(self._ready, (message.place, message))
         self._ready_bytes += len(message.body)
 
@@ -285,7 +314,7 @@ class MemoryQueue(Queue):
             self._returned += len(messages)
         for message in messages:
             self._in_flight.pop(message.place.number, None)
-            if settlement is Settlement.ACK or self.is_gone:
+            if settlement is Settlement.ACK or (self.is_gone and self._topic is None):
                 self._context.bytes_in_memory -= _message_memory_bytes(message)
             elif settlement is Settlement.REJECT:
                 self._dead_letter(message, "rejected")

@@ -37,6 +37,8 @@ class QueueOperation(IntEnum):
     DELETE = 8
     BIND = 9
     UNBIND = 10
+    STORE = 11
+    """Since cluster version DURABLE_AUTO_DELETE."""
 
 
 class PeerPublisher(Outbox[amqp_pb2.QueuedMessage]):

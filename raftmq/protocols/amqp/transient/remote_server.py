@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from raftmq.errors import MemoryPressure, NotFound, Unimplemented
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.protocols.amqp.declarations import LEASE_MS
+from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queue_registry import Queues
 from raftmq.protocols.amqp.queues.consumer_selection import Demand
 from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES
@@ -140,10 +141,11 @@ class _RemoteConsumer:
 class RemoteQueueServer:
     """Handles other nodes' requests to publish to and consume from this node's transient queues.
 
-    Both public methods can raise DecodeError or RaftmqError.
+    `store` gives a durable queue its topic. Both public methods can raise DecodeError or RaftmqError.
     """
 
-    def __init__(self, context: AmqpContext, queues: Queues) -> None:
+    def __init__(self, context: AmqpContext, queues: Queues, store: Callable[[MemoryQueue], Awaitable[None]]) -> None:
+        self._store = store
         self._context = context
         self._queues = queues
         self._consumers_by_worker: dict[str, _RemoteConsumer] = {}
@@ -165,6 +167,8 @@ class RemoteQueueServer:
                 queue = self._queues.in_memory.get(key)
                 if queue is not None and queue.vhost_incarnation == message.vhost_incarnation:
                     queue.put(envelope, body, receipt, message.delay_ms)
+                elif isinstance(topic := self._queues.target(key), Topic) and topic.declared.auto_delete:
+                    topic.put(envelope, body, Receipt(lambda _: None), message.delay_ms)  # it was stored meanwhile
             if receipt.error is not None:
                 response.refused.append(position)
         return response.SerializeToString()
@@ -217,6 +221,8 @@ class RemoteQueueServer:
                 response.count = await queue.purge()
             case QueueOperation.DELETE:
                 await self._queues.delete(queue)
+            case QueueOperation.STORE:
+                await self._store(queue)
             case QueueOperation.BIND | QueueOperation.UNBIND:
                 await self._queues.bind(queue, call.binding, is_bound=call.call == QueueOperation.BIND)
             case _:
