@@ -156,6 +156,7 @@ FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commi
 WHOLE_LOGS = 17  # groups follow ``queues.settings.WHOLE_LOG_RULES``, and a seek may keep their dead letters
 WHOLE_WINDOWS = 17  # leaders may propose deduplication windows whose count limits only generated ids
 DURABLE_AUTO_DELETE = 17  # durable AMQP queues may be auto-delete queues, which older nodes would never delete
+NESTED_DELAYS = 17  # a held AMQP message may name the delayed exchanges that it reached through other exchanges
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 

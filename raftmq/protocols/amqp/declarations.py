@@ -17,6 +17,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.exchanges.consistent_hash import HASH_HEADER, HASH_PROPERTY, PROPERTIES
 from raftmq.core.metadata import policy_definitions
+from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
 from raftmq.core.metadata.policy_definitions import (
     AT_ONCE_MS,
@@ -285,6 +286,10 @@ def parse_queue_declaration(
             f"invalid property for {queue}: a {kind} queue must be durable, and not exclusive or auto-delete"
         )
     return declared
+
+
+HOLDING_QUEUE = Declaration(DELAYED_MESSAGES, arguments={"x-single-active-consumer": True})
+"""The queue in which a virtual host's delayed messages wait."""
 
 
 def with_default_queue_type(declared: Declaration, default_queue_type: str) -> Declaration:

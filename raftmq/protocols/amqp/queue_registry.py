@@ -34,7 +34,7 @@ from raftmq.errors import NotFound, PreconditionFailed, Unavailable
 from raftmq.node.controller.policy_rollout import names_per_batch
 from raftmq.node.monitoring.transient_queues import TransientSample
 from raftmq.node.scheduling.scheduler import pause
-from raftmq.protocols.amqp.declarations import Declaration
+from raftmq.protocols.amqp.declarations import HOLDING_QUEUE, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.effective_arguments import with_matching_policy
 from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
@@ -137,6 +137,11 @@ class Queues:
             return False
         queue = self.in_memory.get(key) or self._directory.home(key)
         return queue is not None and queue.declared.is_durable and not is_generated_name(key)
+
+    def holding_topic(self, key: str) -> Topic | None:
+        """Return the topic `key` if it holds a virtual host's delayed messages."""
+        topic = self.target(key) if local_name(key) == HOLDING_QUEUE.name else None
+        return topic if isinstance(topic, Topic) and parse_stored_declaration(topic.label) == HOLDING_QUEUE else None
 
     def _with_policy(self, key: str, declared: Declaration) -> Declaration:
         """Return a transient queue's declaration with its matching policy applied. Direct reply-to queues have no

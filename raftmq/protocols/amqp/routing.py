@@ -44,6 +44,7 @@ class Route:
     is_internal: bool = False
     """Whether the exchange is internal, so that clients may not publish to it."""
     may_delay: bool = False
+    """Whether the message reaches a delayed exchange."""
     fills_memory: bool = False
     """Whether a transient queue of this node is among the targets."""
     rejection: str = ""
@@ -56,6 +57,25 @@ class Route:
     """The targets whose AMQP queue was deleted, and whose topic remains for other readers."""
     unstored_keys: tuple[str, ...] = ()
     """The targets that are durable, but still in a node's memory."""
+    nested_delayed_exchanges: tuple[str, ...] = ()
+    """The AMQP names of the delayed exchanges that are reached through other exchanges, none of which delays."""
+    undelayed_keys: frozenset[str] = frozenset()
+    """If there are such exchanges, the targets that are also reached without passing one."""
+
+    @property
+    def starts_at_delayed_exchange(self) -> bool:
+        return self.may_delay and not self.nested_delayed_exchanges
+
+    def targets_now(self, delay_ms: int, *, is_held: bool) -> list[tuple[PublishTarget, int]]:
+        """Return the queues that take a delayed message at once, each with the time for which it hides the message.
+
+        `is_held` means that the holding queue takes it for the queues behind delayed exchanges.
+        """
+        return [
+            (target, 0 if key in self.undelayed_keys else delay_ms)
+            for key, target in zip(self.keys, self.targets, strict=True)
+            if key in self.undelayed_keys or not is_held
+        ]
 
     def must_store_queues(self, envelope: Envelope) -> bool:
         """Return whether the message is persistent, and a target must get its topic before it may take it."""
@@ -121,6 +141,28 @@ class _Router(Router):
         return RouteHop(name, (), alternate if alternate in self.exchanges else "")
 
 
+def _split_at_delayed_exchanges(
+    exchanges: Mapping[str, ExchangeRecord], steps: Sequence[RouteHop]
+) -> tuple[tuple[str, ...], frozenset[str]]:
+    """Follow a route up to its delayed exchanges. Return their AMQP names, and the queues that come before them."""
+    step_at = {step.exchange: step for step in steps}
+    turns = [step_at.pop(steps[0].exchange)]
+    delayed = []
+    queues = set[str]()
+    for step in turns:
+        if (declared := exchange_declaration_of(exchanges[step.exchange])).type == DELAYED:
+            delayed.append(declared.name)
+            continue
+        queues.update(_queue_key(binding.topic) for binding in step.bindings if binding.topic)
+        further = (*(binding.exchange for binding in step.bindings), step.alternate)
+        turns += [step_at.pop(name) for name in further if name in step_at]
+    return tuple(delayed), frozenset(queues if delayed else ())
+
+
+def _queue_key(destination: str) -> str:
+    return destination if (place := split_destination(destination)) is None else place[1]
+
+
 def _uses_headers(exchange: ExchangeRecord) -> bool:
     is_hashed = exchange.kind is ExchangeKind.CONSISTENT_HASH
     return bool(consistent_hash.hashed_headers(exchange.label)) if is_hashed else exchange.kind is ExchangeKind.HEADERS
@@ -182,7 +224,10 @@ class Routes:
     def refresh_route(self, route: Route) -> Route:
         """Refresh a route by looking up its queues by name again, in case some were deleted or redeclared."""
         return replace(
-            self._build_route_to_queues(route.keys, may_delay=route.may_delay), further_keys=route.further_keys
+            self._build_route_to_queues(route.keys, may_delay=route.may_delay),
+            further_keys=route.further_keys,
+            nested_delayed_exchanges=route.nested_delayed_exchanges,
+            undelayed_keys=route.undelayed_keys,
         )
 
     def without_deleted_queues(self, route: Route) -> Route:
@@ -222,19 +267,26 @@ class Routes:
             if property_name in envelope.properties
         ]
         route = self.router().route(name, keys[0], headers, keys[1:])
-        reached = [topic if (place := split_destination(topic)) is None else place[1] for topic in route.topics]
+        reached = [_queue_key(topic) for topic in route.topics]
         by_headers = any(_uses_headers(exchanges[step.exchange]) for step in route.steps)
         declared = exchange_declaration_of(exchanges[name])
         if route.rejection:
             return Route((), rejection=route.rejection), by_headers
-        return self._build_route_to_queues(
-            reached, is_internal=declared.internal, may_delay=declared.type == DELAYED
-        ), by_headers
+        found = self._build_route_to_queues(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED)
+        if not found.may_delay and len(route.steps) > 1:
+            nested, undelayed = _split_at_delayed_exchanges(exchanges, route.steps)
+            found = replace(found, may_delay=bool(nested), nested_delayed_exchanges=nested, undelayed_keys=undelayed)
+        return found, by_headers
 
     def _build_route_to_queues(
         self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False
     ) -> Route:
-        queues = {key: queue for key in keys if (queue := self._queues.target(key)) is not None}
+        # The holding queue is no destination: whatever it gets is due at once, and would be routed again without end.
+        queues = {
+            key: queue
+            for key in keys
+            if (queue := self._queues.target(key)) is not None and self._queues.holding_topic(key) is None
+        }
         targets = tuple(self.with_overflow_policy(key, queue) for key, queue in queues.items())
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
         topics = self._context.cluster.image.topics

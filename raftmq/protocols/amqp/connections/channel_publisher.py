@@ -249,11 +249,14 @@ class ChannelPublisher:
         if self.confirms:
             self._unconfirmed.append(receipt)
         delay_ms = route.delay_ms(envelope) if route.may_delay else 0
-        if is_held := delay_ms and self._node.delayed.can_use_holding_queues:
+        if is_held := delay_ms > 0 and self._node.delayed.can_hold(route):
             self._node.delayed.store_until_due(self._vhost, route, envelope, body, receipt)
+        if delay_ms:
+            for target, hidden_ms in route.targets_now(delay_ms, is_held=is_held):
+                target.put(envelope, body, receipt, hidden_ms)
         else:
             for target in route.targets:
-                target.put(envelope, body, receipt, delay_ms)
+                target.put(envelope, body, receipt)
         self._connection.activity.published += 1
         self._context.messages["published" if route.targets or is_held else "unroutable"] += 1
         if is_mandatory and not route.targets:

@@ -25,26 +25,25 @@ from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
-from raftmq.core.metadata.feature_gates import LATE_ROUTING
+from raftmq.core.metadata.feature_gates import LATE_ROUTING, NESTED_DELAYS
 from raftmq.core.records.headers import DEATH_VALID_IN
 from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.amqp.declarations import Declaration, parse_stored_declaration
+from raftmq.protocols.amqp.declarations import HOLDING_QUEUE
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redact_name
 from raftmq.protocols.amqp.queues import x_death
-from raftmq.protocols.amqp.queues.queue_interface import Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queues.queue_interface import PublishTarget, Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.routing import OverflowDeadLetterTarget, Route, Routes
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, AmqpContext
 from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire.errors import AmqpError
-from raftmq.protocols.amqp.wire.message_envelope import Envelope
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key
 
 _log = structlog.get_logger(__name__)
 
-HOLDING_QUEUE = Declaration(DELAYED_MESSAGES, arguments={"x-single-active-consumer": True})
 HEADER = "x-raftmq-delayed"
 """The header in which a held message keeps its `_RoutingProgress`. Consumers never see it."""
 IN_FLIGHT_MAX = 2_000
@@ -61,16 +60,22 @@ class _RoutingProgress(NamedTuple):
     queues: Sequence[str] = ()
     """After a failed attempt, the broker names of the queues that still lack the message."""
     failures: int = 0
+    exchanges: Sequence[str] = ()
+    """The delayed exchanges at which the routing continues, unless the message was published to one itself."""
 
     @staticmethod
     def from_envelope(envelope: Envelope) -> _RoutingProgress:
         match envelope.headers.get(HEADER):
-            case [list(keys), list(queues), int(failures)] if all(isinstance(name, str) for name in (*keys, *queues)):
-                return _RoutingProgress(keys, queues, max(0, failures))
+            case [list(keys), list(queues), int(failures), *exchanges] if all(
+                isinstance(name, str) for name in (*keys, *queues, *exchanges)
+            ):
+                return _RoutingProgress(keys, queues, max(0, failures), exchanges)
         return _RoutingProgress()
 
     def added_to(self, envelope: Envelope) -> Envelope:
-        return envelope.with_changes(headers={HEADER: [list(self.keys), list(self.queues), self.failures]})
+        return envelope.with_changes(
+            headers={HEADER: [list(self.keys), list(self.queues), self.failures, *self.exchanges]}
+        )
 
 
 class DelayedMessages:
@@ -84,19 +89,20 @@ class DelayedMessages:
         """The messages for each holding queue that is being created, by its name and its virtual host's incarnation."""
         self._routers: dict[str, _DueMessageRouter] = {}
 
-    @property
-    def can_use_holding_queues(self) -> bool:
-        """Whether all nodes route held messages. Until then, a message is routed at once and waits in its queues."""
-        return self._context.cluster.image.cluster_version >= LATE_ROUTING
+    def can_hold(self, route: Route) -> bool:
+        """Return whether all nodes could continue this route. Until then, a message waits in its queues instead."""
+        needed = NESTED_DELAYS if route.nested_delayed_exchanges else LATE_ROUTING
+        return self._context.cluster.image.cluster_version >= needed
 
     def store_until_due(
         self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt
     ) -> None:
         """Store a message until the delay that it asks for has passed. Its holding queue is created if necessary."""
         key = vhost.broker_name(DELAYED_MESSAGES)
-        message = _RoutingProgress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
+        progress = _RoutingProgress(route.further_keys, exchanges=route.nested_delayed_exchanges)
+        message = progress.added_to(envelope), body, receipt, route.delay_ms(envelope)
         place = key, incarnations.virtual_host_incarnation(self._context.cluster.image, key)
-        if place not in self._awaiting_holding_queue and (topic := self._topic(key)) is not None:
+        if place not in self._awaiting_holding_queue and (topic := self._queues.holding_topic(key)) is not None:
             topic.put_in_transit(*message)
             return
         receipt.left += 1
@@ -104,10 +110,6 @@ class DelayedMessages:
             self._awaiting_holding_queue[place] = []
             self._context.spawn(self._create_queue_and_store(*place))
         self._awaiting_holding_queue[place].append(message)
-
-    def _topic(self, key: str) -> Topic | None:
-        topic = self._queues.target(key)
-        return topic if isinstance(topic, Topic) and parse_stored_declaration(topic.label) == HOLDING_QUEUE else None
 
     async def _create_queue_and_store(self, key: str, incarnation: int | None) -> None:
         topic = None
@@ -135,7 +137,7 @@ class DelayedMessages:
             raise (Unavailable(error.message) if error.retriable else error) from None  # The first is a nack.
         is_current = await cluster.catch_up(CATCH_UP_MS)
         self._queues.follow_metadata()
-        if (topic := self._topic(key)) is not None:
+        if (topic := self._queues.holding_topic(key)) is not None:
             return topic
         if not is_current:
             raise Unavailable("this node cannot reach the controller leader")
@@ -148,7 +150,9 @@ class DelayedMessages:
             record = image.topics.get(key)
             if record is None or record.mirror_source or key in self._routers:
                 continue
-            if (topic := self._topic(key)) is not None and (queue := self._queues.find_local(key)) is not None:
+            if (topic := self._queues.holding_topic(key)) is not None and (
+                queue := self._queues.find_local(key)
+            ) is not None:
                 self._routers[key] = _DueMessageRouter(self._context, self._routes, queue, topic)
                 self._context.spawn(self._replace_cancelled_router(key))
 
@@ -202,19 +206,31 @@ class _DueMessageRouter:
                     _RoutingProgress.from_envelope(message.envelope),
                     message.envelope.with_changes(headers={HEADER: None}),
                 )
-                route = self._routes.route_locally(self._vhost, envelope, progress.keys)
-                if route is None:
-                    route = Route(())
-                    with suppress(AmqpError):  # The exchange was deleted.
-                        route = await self._routes.route_after_refresh(self._vhost, envelope, progress.keys)
+                targets = await self._find_targets(envelope, progress)
                 record = self._context.cluster.image.topics.get(self._queue.key)
                 if record is None or record.topic_id != self._topic.identity:
                     return  # The route may be that of a new virtual host with the same name.
-                self._put_in_queues(route if route.may_delay else Route(()), message, envelope, progress)
+                self._put_in_queues(targets, message, envelope, progress)
         finally:
             self._routing_task = None
 
-    def _put_in_queues(self, route: Route, message: Message, envelope: Envelope, progress: _RoutingProgress) -> None:
+    async def _find_targets(self, envelope: Envelope, progress: _RoutingProgress) -> dict[str, PublishTarget]:
+        """Return the queues behind a due message's delayed exchanges, by their broker names. None delays it again."""
+        starts = []
+        with suppress(AmqpError):  # Only a forged header has a name that is too long.
+            starts = [envelope.with_changes(encode_exchange_and_key(name, envelope.key)) for name in progress.exchanges]
+        targets: dict[str, PublishTarget] = {}
+        for start in starts or [envelope]:
+            with suppress(AmqpError):  # The exchange was deleted.
+                route = self._routes.route_locally(self._vhost, start, progress.keys)
+                route = route or await self._routes.route_after_refresh(self._vhost, start, progress.keys)
+                if route.starts_at_delayed_exchange:
+                    targets.update(zip(route.keys, route.targets, strict=True))
+        return targets
+
+    def _put_in_queues(
+        self, targets: dict[str, PublishTarget], message: Message, envelope: Envelope, progress: _RoutingProgress
+    ) -> None:
         is_dead_letter = envelope.headers.get(DEATH_VALID_IN) == self._queue.key
         failed: dict[str, RaftmqError] = {}
         whole = Receipt(lambda _: self._finish(message, envelope, progress, failed))
@@ -224,8 +240,8 @@ class _DueMessageRouter:
                 failed[key] = receipt.error
             whole.complete_part()
 
-        self._context.messages["unroutable"] += not route.targets
-        for key, target in zip(route.keys, route.targets, strict=True):
+        self._context.messages["unroutable"] += not targets
+        for key, target in targets.items():
             name = target.declared.name
             is_done = bool(progress.queues) and key not in progress.queues
             if is_done or (is_dead_letter and x_death.closes_cycle(envelope, name)):
@@ -254,7 +270,7 @@ class _DueMessageRouter:
         if self._context.log_limiter.should_log("delayed", key):
             _log.warning("delayed messages wait", queue=redact_name(key), reason=error.reason)
         pause_ms = RETRY_MS[min(progress.failures, len(RETRY_MS) - 1)]
-        later = _RoutingProgress(progress.keys, [*failed], min(progress.failures + 1, len(RETRY_MS)))
+        later = progress._replace(queues=[*failed], failures=min(progress.failures + 1, len(RETRY_MS)))
         receipt = Receipt(partial(self._on_retry_stored, message, pause_ms))
         self._topic.put_in_transit(later.added_to(envelope), message.body, receipt, pause_ms)
         receipt.complete_part()

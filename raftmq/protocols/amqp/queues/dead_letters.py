@@ -19,8 +19,8 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
-from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, Declaration
-from raftmq.protocols.amqp.durable.delayed_messages import HOLDING_QUEUE, DelayedMessages
+from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, HOLDING_QUEUE, Declaration
+from raftmq.protocols.amqp.durable.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
 from raftmq.protocols.amqp.queues.queue_interface import Receipt
 from raftmq.protocols.amqp.queues.queued_message import Message
@@ -77,18 +77,20 @@ class DeadLetterRoutes:
     def _put_in_queues(
         self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt
     ) -> None:
-        if route.delay_ms(envelope) and self._delayed_messages.can_use_holding_queues:
-            self._context.messages["dead_lettered"] += 1
+        delay_ms = route.delay_ms(envelope)
+        if is_held := delay_ms > 0 and self._delayed_messages.can_hold(route):
             self._delayed_messages.store_until_due(
                 vhost, route, with_death_marker(envelope, HOLDING_QUEUE.name, vhost), body, receipt
             )
-            receipt.complete_part()
-            return
-        targets = [target for target in route.targets if not closes_cycle(envelope, target.declared.name)]
-        self._context.messages["dead_lettered" if targets else "dropped"] += 1
-        for target in targets:
+        targets = [
+            (target, hidden_ms)
+            for target, hidden_ms in route.targets_now(delay_ms, is_held=is_held)
+            if not closes_cycle(envelope, target.declared.name)
+        ]
+        self._context.messages["dead_lettered" if targets or is_held else "dropped"] += 1
+        for target, hidden_ms in targets:
             put = target.put_dead_letter if isinstance(target, OverflowDeadLetterTarget) else target.put
-            put(with_death_marker(envelope, target.declared.name, vhost), body, receipt, route.delay_ms(envelope))
+            put(with_death_marker(envelope, target.declared.name, vhost), body, receipt, hidden_ms)
         receipt.complete_part()
 
     def dead_letter_router(self, topic: TopicRecord, group: QueueGroupRecord) -> Carrier | None:

@@ -10,7 +10,7 @@ from pamqp.commands import Basic, Exchange, Queue
 
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.protocols.amqp.durable import delayed_messages
-from tests.protocols.amqp.client import Client
+from tests.protocols.amqp.client import Client, rejection
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -190,3 +190,68 @@ def test_delayed_message_survives_a_node_failure(failing: int) -> None:
         cluster.run(publish())
         cluster.sim.nodes[failing].kill(silently=True)
         assert cluster.run(consume()) == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_only_the_queues_behind_a_delayed_alternate_exchange_wait(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, is_held: bool
+) -> None:
+    if not is_held:
+        monkeypatch.setattr(delayed_messages, "NESTED_DELAYS", CLUSTER_VERSION + 1)
+    front, middle, first, second, audit, mails = (f"{name}-{is_held}" for name in "abcdef")
+
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            for name in (first, second):
+                await delayed_exchange(amqp, name)
+            await amqp.exchange(front, "fanout")
+            await amqp.exchange(middle, "direct", arguments={"alternate-exchange": first})
+            await amqp.call(Exchange.Bind(destination=middle, source=front))
+            await amqp.call(Exchange.Bind(destination=second, source=first))
+            for queue, exchange in ((audit, front), (mails, second)):
+                await amqp.declare(queue)
+                await amqp.bind(queue, exchange)
+            await amqp.publish("key", b"later", exchange=front, headers=DELAY)
+            await amqp.publish("key", b"now", exchange=front)
+            assert [await amqp.drain(queue) for queue in (audit, mails)] == [[b"later", b"now"], [b"now"]]
+            await amqp.call(Exchange.Unbind(destination=middle, source=front))
+            await asyncio.sleep(DUE_S)
+            message = await amqp.get(mails)
+            assert (message.body, message.method.exchange, message.properties.headers) == (b"later", front, DELAY)
+            assert [await amqp.drain(queue) for queue in (audit, mails)] == [[], []]
+
+    cluster.run(scenario())
+
+
+def test_dead_letter_waits_at_a_delayed_exchange_behind_its_dead_letter_exchange(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp:
+            await amqp.exchange("failed", "fanout")
+            await delayed_exchange(amqp, "pause")
+            await amqp.call(Exchange.Bind(destination="pause", source="failed"))
+            for queue, exchange in (("reported", "failed"), ("retried", "pause")):
+                await amqp.declare(queue)
+                await amqp.bind(queue, exchange)
+            await amqp.declare("expiring", x_message_ttl=1, x_dead_letter_exchange="failed")
+            await amqp.publish("expiring", b"job", headers=DELAY)
+            await asyncio.sleep(5)
+            assert [await amqp.drain(queue) for queue in ("reported", "retried")] == [[b"job"], []]
+            await asyncio.sleep(DUE_S)
+            assert [await amqp.drain(queue) for queue in ("reported", "retried")] == [[], [b"job"]]
+
+    cluster.run(scenario())
+
+
+def test_holding_queue_gets_no_message_through_a_binding(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1) as amqp, cluster.grpc() as client:
+            await delayed_exchange(amqp, "looping")
+            await amqp.declare("once")
+            await amqp.bind("once", "looping")
+            await amqp.publish("", b"job", exchange="looping", headers=DELAY)
+            await client.exchanges.bind("looping", topic="raftmq.delayed")
+            await asyncio.sleep(DUE_S)
+            assert await amqp.count("once") == 1
+            assert (await rejection(amqp.bind("raftmq.delayed", "amq.fanout"))).code == 403
+
+    cluster.run(scenario())
