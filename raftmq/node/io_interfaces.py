@@ -506,6 +506,8 @@ class NodeHeartbeat:
     """Whether so many entries wait for the sender's disk that it should be sent only small appends."""
     waiting_ms: int = 0
     """How long clients' work has recently waited on the sender, beyond `lateness_ms`."""
+    has_read_errors: bool = False
+    """Whether the sender's disk refuses reads."""
 
 
 @frozen

@@ -8,7 +8,7 @@ mistake costs balance, but never data.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
 import structlog
@@ -216,12 +216,19 @@ class ControlLoop:
         ]
         if not due or replicas.elections.has_delayed_elections:
             return
-        in_sync = {group: self._replicas.in_sync(group) for group in due}
+        in_sync = self._fit_to_lead(due)
         for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, None, limit=TRANSFERS_AT_ONCE):
             with suppress(RaftmqError):  # the replica has just fallen behind
                 self._replicas.transfer(transfer.group, transfer.target)
                 self._return_cooldowns[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
                 _log.info("moving leadership off a saturated node", group=transfer.group, to=transfer.target)
+
+    def _fit_to_lead(self, groups: Iterable[GroupId]) -> dict[GroupId, Collection[NodeId]]:
+        """Return the nodes of each group that are in sync and can read their disks."""
+        unreadable = set(filter(self._replicas.has_read_errors, self._controller.image.nodes))
+        if not unreadable:
+            return {group: self._replicas.in_sync(group) for group in groups}
+        return {group: set(self._replicas.in_sync(group)) - unreadable for group in groups}
 
     def _is_lagging(self, replica: Replica, now: Tick) -> bool:
         if not replica.is_leader:
@@ -275,7 +282,7 @@ class ControlLoop:
         planned = plan_transfers(
             image,
             leaders,
-            {group: self._replicas.in_sync(group) for group in leaders},
+            self._fit_to_lead(leaders),
             {node: self._sessions.age_ms(node, now) for node in image.nodes},
             limit=RETURNED_AT_ONCE,
             resting=self._transfer_cooldowns,

@@ -159,9 +159,13 @@ class LocalReplicas(ReplicaManager):
         ):
             raise NotLeader("leadership was lost before a quorum confirmed the read")
 
+    def has_read_errors(self, node: NodeId) -> bool:
+        """Return whether the disk of `node` refuses reads, as far as this node knows."""
+        return (self.heartbeats if node == self.me.node else self.heartbeats.peer(node)).has_read_errors
+
     def transfer(self, group_id: GroupId, to: NodeId | None) -> NodeId:
         """Transfer leadership to an in-sync replica: the one on `to`, or else the most up-to-date. Return the target
-        node. A node on probation is chosen only as a last resort, and cannot be named.
+        node. A node with read errors or on probation is chosen only as a last resort, and the latter cannot be named.
 
         Raises NotLeader, or PreconditionFailed if no replica qualifies.
         """
@@ -179,6 +183,7 @@ class LocalReplicas(ReplicaManager):
         if not fit:
             which = "no other replica" if to is None else f"node {to} has no replica that"
             raise PreconditionFailed(f"{which} is in sync, so leadership cannot be transferred", field="to_node_id")
+        fit = [member for member in fit if not self.has_read_errors(member.node)] or fit
         steady = [member for member in fit if member.node not in on_probation]
         target: ReplicaId = max(steady or fit, key=lambda member: (group.node.match_index(member), -member.node))
         self._application.prepare_transfer(group, self._clock.tick(), self._clock.wall_ms())

@@ -180,6 +180,7 @@ def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> N
     to.lateness_ms = heartbeat.lateness_ms
     to.is_backlogged = heartbeat.is_backlogged
     to.waiting_ms = heartbeat.waiting_ms
+    to.has_read_errors = heartbeat.has_read_errors
     if heartbeat.led is not None:
         assert heartbeat.led.version == heartbeat.led_version, "a led set travels with its own version"
         to.led_set.SetInParent()  # an empty set differs from an absent one
@@ -388,6 +389,7 @@ def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
         tuple(map(_decode_listener_address, addresses)) if addresses else (),
         wire.is_backlogged,
         wire.waiting_ms,
+        wire.has_read_errors,
     )
 
 

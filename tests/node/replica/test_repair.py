@@ -423,6 +423,19 @@ def test_disk_that_refuses_all_reads_keeps_its_files_and_is_reported(cluster):
     assert cluster.lost_among(ALL) == []
 
 
+def test_leader_that_cannot_read_its_files_leads_again_only_when_it_can(cluster):
+    cluster.pass_time(35)
+    lead = cluster.lead
+    fail_reads(cluster, lead)
+    assert cluster.lost_among(ALL) == []
+    term = cluster.group(cluster.lead, GROUP).node.term
+    cluster.pass_time(70)
+    assert cluster.lead != lead
+    assert cluster.group(cluster.lead, GROUP).node.term == term
+    fail_reads(cluster, lead, 0.0)
+    cluster.eventually(lambda: cluster.group(lead, GROUP).is_leader)
+
+
 def test_records_count_as_lost_once_the_disk_has_refused_them_for_a_long_time(alone, monkeypatch):
     monkeypatch.setattr("raftmq.node.replica.repair.damage.READ_ERRORS_S", 20)
     fail_reads(alone, 1)

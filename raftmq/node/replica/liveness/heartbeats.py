@@ -49,6 +49,7 @@ class PeerState:
     """Its expected event loop delay, in milliseconds."""
     is_backlogged: bool = False
     waiting_ms: int = 0
+    has_read_errors: bool = False
     kafka_address: tuple[str, int] | None = None
     listener_addresses: ListenerAddresses = ()
     wall_offset: int | None = None
@@ -111,6 +112,8 @@ class NodeHeartbeats:
         """The same including single pauses, which elections ignore."""
         self.is_backlogged = False
         """Whether this node wants only small appends for now. See ``WriteBacklog``."""
+        self.has_read_errors = False
+        """Whether this node's disk refuses reads. Peers then prefer other nodes as leaders."""
         self.waiting_ms: Callable[[], int] = lambda: 0
         """Returns how long clients' work has recently waited for this node's scheduler."""
         self.kafka_address = kafka_address
@@ -212,6 +215,7 @@ class NodeHeartbeats:
             () if is_acknowledged else self.listener_addresses,
             self.is_backlogged,
             self.waiting_ms() + max(0, self.loop_delay - self.lateness),
+            self.has_read_errors,
         )
 
     def defer_ack(self, sender: PeerInfo, beat: NodeHeartbeat, ack: NodeHeartbeatAck) -> bool:
@@ -330,6 +334,7 @@ class NodeHeartbeats:
         peer.downgrade_window_ms = beat.downgrade_window_ms
         peer.is_backlogged = beat.is_backlogged
         peer.waiting_ms = beat.waiting_ms
+        peer.has_read_errors = beat.has_read_errors
         if beat.wall_ms:
             peer.wall_offset = beat.wall_ms - peer.heard
         changed: list[tuple[GroupId, Term]] = []

@@ -39,6 +39,8 @@ class DamagedFile:
     """Whether the replica cannot do without the entries, although the others may."""
     may_become_readable: bool = False
     """Whether the last attempt met read errors that may still pass, which puts off a rebuild."""
+    blocked_since: float | None = None
+    """The event loop's time since when every attempt has failed on this node, as while the disk refuses reads."""
     stand_ins: list[LogEntry] = field(default_factory=list)
     """Placeholders that are only in memory. A replica is opened with them if it has lost these entries' headers."""
     waiters: list[Callable[[], None]] = field(default_factory=list)

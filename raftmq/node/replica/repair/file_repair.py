@@ -86,14 +86,18 @@ class FileRepair:
         """
         async with self._attempt_lock:
             try:
-                return await self._attempt(file, give_up, offered)
+                settled = await self._attempt(file, give_up, offered)
             except RaftmqError as error:
+                if file.blocked_since is None:
+                    file.blocked_since = asyncio.get_running_loop().time()
                 is_repeated = isinstance(error, DataLoss) and file.obstacle == error.message
                 file.failures, file.obstacle = file.failures + 1, error.message
                 if is_repeated and (replica := self._damage.holder(file)) is not None:  # The database is damaged too.
                     self._damage.remove(file)
                     self._damage.note_unlocated_damage(replica, str(error.__cause__ or error.message))
                 return 0
+            file.blocked_since = None
+            return settled
 
     async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
         replica = self._damage.holder(file)

@@ -37,6 +37,8 @@ RETRY_S, RETRY_MAX_S, LOST_RETRY_S = 0.1, 5.0, 60.0
 responded that it has no copy."""
 REBUILD_RETRY_S = 0.5
 GIVE_UP_TIMEOUT_MS = 60_000
+HAND_OVER_AFTER_S = 3.0
+"""A leader whose disk has blocked the repair of a file for this long lets another replica serve its readers."""
 HAND_OVER_MAX_S = 60.0
 """The pause between two attempts of a damaged replica to give up its leadership doubles up to this."""
 
@@ -90,10 +92,12 @@ class Repairer:
             if due:
                 await self._attempt_file_repair(max(due, key=lambda file: len(file.waiters)))
             if loop.time() >= self._next_rebuild_at:
+                self._avoid_leading_while_unreadable()
                 await self._rebuild_all()
                 self._next_rebuild_at = loop.time() + REBUILD_RETRY_S
             if not due:
-                has_work = self._damage.files or self._damage.replicas() or self.obstacles
+                is_avoided = self._replicas.heartbeats.has_read_errors
+                has_work = self._damage.files or self._damage.replicas() or self.obstacles or is_avoided
                 with suppress(TimeoutError):
                     async with asyncio.timeout(RETRY_S if has_work else None):
                         await self._damage_event.wait()
@@ -220,6 +224,21 @@ class Repairer:
 
     # -- whole replicas ----------------------------------------------------------------------------------------------
 
+    def _avoid_leading_while_unreadable(self) -> None:
+        """Hand over the replicas whose files this disk can neither read nor replace, and tell the other nodes."""
+        limit = asyncio.get_running_loop().time() - HAND_OVER_AFTER_S
+        blocked = {
+            replica.id: replica
+            for file in self._damage.files
+            if file.blocked_since is not None and file.blocked_since <= limit and (replica := self._damage.holder(file))
+        }
+        damaged = self._damage.replicas()
+        self._replicas.heartbeats.has_read_errors = bool(blocked) or any(map(self._damage.is_unreadable, damaged))
+        for replica in blocked.values():
+            if replica.is_leader:
+                with suppress(RaftmqError):  # No other replica can take over yet.
+                    self._transfer_leadership(replica)
+
     async def _rebuild_all(self) -> None:
         obstacles: dict[GroupId, str] = {}
         for replica in self._damage.replicas():
@@ -232,8 +251,9 @@ class Repairer:
                     if replica.id not in self.obstacles:
                         _log.error("a damaged replica waits for its rebuild", group=replica.id, reason=error.message)
         self.obstacles = obstacles
+        waiting = {*obstacles, *(file.group for file in self._damage.files if file.blocked_since is not None)}
         self._leadership_transfer_backoff = {
-            group: last for group, last in self._leadership_transfer_backoff.items() if group in obstacles
+            group: last for group, last in self._leadership_transfer_backoff.items() if group in waiting
         }
 
     async def _rebuild(self, replica: Replica, reason: str, files: list[DamagedFile]) -> None:
@@ -270,6 +290,7 @@ class Repairer:
         others = sorted(set(replica.leadership.in_sync.caught_up(self._clock.tick())) - {replica.me})
         if not others:
             raise PreconditionFailed("no other replica is in sync")
+        others = [other for other in others if not self._replicas.has_read_errors(other.node)] or others
         if now >= due:
             self._replicas.transfer(replica.id, others[turn % len(others)].node)
             self._leadership_transfer_backoff[replica.id] = now + min(2**turn, HAND_OVER_MAX_S), turn + 1
