@@ -583,6 +583,7 @@ class PublishRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     PARTITION_KEY_FIELD_NUMBER: _builtins.int
     MIN_METADATA_VERSION_FIELD_NUMBER: _builtins.int
+    ALWAYS_RETURN_RESULTS_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     routing_key: _builtins.str
     """The routing key, at most 255 bytes. It is not stored with the records. To show it to consumers,
@@ -599,6 +600,8 @@ class PublishRequest(_message.Message):
     """Wait until the node has this metadata version, and fail with NOT_READY if that takes too long.
     With 0, the node routes by its current metadata, which may lag briefly.
     """
+    always_return_results: _builtins.bool
+    """Return each topic's result even if all topics have failed, instead of failing the call."""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]:
         """Up to 256 headers for headers exchanges to match. They are not stored; consumers see only the
@@ -636,10 +639,11 @@ class PublishRequest(_message.Message):
         message_id: _builtins.str = ...,
         partition_key: _builtins.bytes | None = ...,
         min_metadata_version: _builtins.int = ...,
+        always_return_results: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "batch", b"batch", "partition_key", b"partition_key", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "acks", b"acks", "batch", b"batch", "exchange", b"exchange", "headers", b"headers", "mandatory", b"mandatory", "message_id", b"message_id", "min_metadata_version", b"min_metadata_version", "partition_key", b"partition_key", "records", b"records", "routing_key", b"routing_key", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "acks", b"acks", "always_return_results", b"always_return_results", "batch", b"batch", "exchange", b"exchange", "headers", b"headers", "mandatory", b"mandatory", "message_id", b"message_id", "min_metadata_version", b"min_metadata_version", "partition_key", b"partition_key", "records", b"records", "routing_key", b"routing_key", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition_key: _TypeAlias = _typing.Literal["partition_key"]  # noqa: Y015
     _WhichOneofArgType__partition_key: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key"]  # noqa: Y015

@@ -124,9 +124,9 @@ class ExchangesServicer:
 
     def Publish(self, request, context):
         """Appends the same records to every topic that the exchange routes to. This is not atomic: each
-        topic succeeds or fails independently and has its own result. Retrying with the same
-        `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-        of the bindings.
+        topic succeeds or fails independently and has its own result. If no topic takes any record,
+        the call fails with the error of one of them. Retrying with the same `message_id` completes what
+        is missing without duplicates. Any node routes, using its own copy of the bindings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -54,9 +54,9 @@ class ExchangesStub:
     """Shows where a publish would be routed, and why, without appending anything."""
     Publish: _grpc.UnaryUnaryMultiCallable[_exchanges_pb2.PublishRequest, _exchanges_pb2.PublishResponse]
     """Appends the same records to every topic that the exchange routes to. This is not atomic: each
-    topic succeeds or fails independently and has its own result. Retrying with the same
-    `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-    of the bindings.
+    topic succeeds or fails independently and has its own result. If no topic takes any record,
+    the call fails with the error of one of them. Retrying with the same `message_id` completes what
+    is missing without duplicates. Any node routes, using its own copy of the bindings.
     """
 
 @_typing.type_check_only
@@ -85,9 +85,9 @@ class ExchangesAsyncStub(ExchangesStub):
     """Shows where a publish would be routed, and why, without appending anything."""
     Publish: _aio.UnaryUnaryMultiCallable[_exchanges_pb2.PublishRequest, _exchanges_pb2.PublishResponse]  # type: ignore[assignment]
     """Appends the same records to every topic that the exchange routes to. This is not atomic: each
-    topic succeeds or fails independently and has its own result. Retrying with the same
-    `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-    of the bindings.
+    topic succeeds or fails independently and has its own result. If no topic takes any record,
+    the call fails with the error of one of them. Retrying with the same `message_id` completes what
+    is missing without duplicates. Any node routes, using its own copy of the bindings.
     """
 
 class ExchangesServicer(metaclass=_abc_1.ABCMeta):
@@ -155,9 +155,9 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_exchanges_pb2.PublishResponse, _abc.Awaitable[_exchanges_pb2.PublishResponse]]:
         """Appends the same records to every topic that the exchange routes to. This is not atomic: each
-        topic succeeds or fails independently and has its own result. Retrying with the same
-        `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-        of the bindings.
+        topic succeeds or fails independently and has its own result. If no topic takes any record,
+        the call fails with the error of one of them. Retrying with the same `message_id` completes what
+        is missing without duplicates. Any node routes, using its own copy of the bindings.
         """
 
 def add_ExchangesServicer_to_server(servicer: ExchangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -23,6 +23,7 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
+from raftmq.v1 import admin_pb2 as raftmq_dot_v1_dot_admin__pb2
 from raftmq.v1 import cluster_pb2 as raftmq_dot_v1_dot_cluster__pb2
 from raftmq.v1 import exchanges_pb2 as raftmq_dot_v1_dot_exchanges__pb2
 from raftmq.v1 import groups_pb2 as raftmq_dot_v1_dot_groups__pb2
@@ -32,29 +33,29 @@ from raftmq.v1 import transactions_pb2 as raftmq_dot_v1_dot_transactions__pb2
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\xcd\n\n\x0fMakePlanRequest\x12.\n\x0c\x63reate_topic\x18\x01 \x01(\x0b\x32\x16.raftmq.v1.TopicChangeH\x00\x12-\n\x0b\x61lter_topic\x18\x02 \x01(\x0b\x32\x16.raftmq.v1.TopicChangeH\x00\x12\x16\n\x0c\x64\x65lete_topic\x18\x03 \x01(\tH\x00\x12\x39\n\x12\x63reate_queue_group\x18\x04 \x01(\x0b\x32\x1b.raftmq.v1.QueueGroupChangeH\x00\x12\x38\n\x11\x61lter_queue_group\x18\x05 \x01(\x0b\x32\x1b.raftmq.v1.QueueGroupChangeH\x00\x12\x35\n\x12\x64\x65lete_queue_group\x18\x06 \x01(\x0b\x32\x17.raftmq.v1.QueueSubjectH\x00\x12\x36\n\rclose_breaker\x18\x07 \x01(\x0b\x32\x1d.raftmq.v1.ResumeGroupRequestH\x00\x12+\n\x07redrive\x18\x08 \x01(\x0b\x32\x18.raftmq.v1.LettersChangeH\x00\x12(\n\x04\x64rop\x18\t \x01(\x0b\x32\x18.raftmq.v1.LettersChangeH\x00\x12\x37\n\rreset_offsets\x18\n \x01(\x0b\x32\x1e.raftmq.v1.ResetOffsetsRequestH\x00\x12\x46\n\x15\x64\x65lete_consumer_group\x18\x0b \x01(\x0b\x32%.raftmq.v1.DeleteConsumerGroupRequestH\x00\x12=\n\x10\x64\x65\x63lare_exchange\x18\x0c \x01(\x0b\x32!.raftmq.v1.DeclareExchangeRequestH\x00\x12;\n\x0f\x64\x65lete_exchange\x18\r \x01(\x0b\x32 .raftmq.v1.DeleteExchangeRequestH\x00\x12&\n\x04\x62ind\x18\x0e \x01(\x0b\x32\x16.raftmq.v1.BindRequestH\x00\x12*\n\x06unbind\x18\x0f \x01(\x0b\x32\x18.raftmq.v1.UnbindRequestH\x00\x12\x31\n\ndrain_node\x18\x10 \x01(\x0b\x32\x1b.raftmq.v1.DrainNodeRequestH\x00\x12-\n\x08\x61\x64\x64_node\x18\x11 \x01(\x0b\x32\x19.raftmq.v1.AddNodeRequestH\x00\x12\x35\n\x0cmove_replica\x18\x12 \x01(\x0b\x32\x1d.raftmq.v1.MoveReplicaRequestH\x00\x12;\n\x0ftransfer_leader\x18\x13 \x01(\x0b\x32 .raftmq.v1.TransferLeaderRequestH\x00\x12,\n\x07\x62\x61lance\x18\x14 \x01(\x0b\x32\x19.raftmq.v1.BalanceRequestH\x00\x12=\n\x10\x63\x61ncel_operation\x18\x15 \x01(\x0b\x32!.raftmq.v1.CancelOperationRequestH\x00\x12?\n\x11\x61\x62ort_transaction\x18\x16 \x01(\x0b\x32\".raftmq.v1.AbortTransactionRequestH\x00\x12(\n\x05purge\x18\x17 \x01(\x0b\x32\x17.raftmq.v1.PurgeRequestH\x00\x12/\n\tmove_back\x18\x18 \x01(\x0b\x32\x1a.raftmq.v1.MoveBackRequestH\x00\x12N\n\x19\x63hange_replication_factor\x18\x19 \x01(\x0b\x32).raftmq.v1.ChangeReplicationFactorRequestH\x00\x42\x08\n\x06\x63hange\"]\n\x0bTopicChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x01(\r\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x10\n\x08settings\x18\x04 \x03(\t\"B\n\x10QueueGroupChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08settings\x18\x03 \x03(\t\"\x92\x01\n\rLettersChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\'\n\x06\x66ilter\x18\x04 \x01(\x0b\x32\x17.raftmq.v1.LetterFilter\x12\x14\n\x0cmax_messages\x18\x05 \x01(\rB\x0c\n\n_partition\"\x8d\x01\n\x04Plan\x12\x0f\n\x07plan_id\x18\x01 \x01(\t\x12\x0f\n\x07summary\x18\x02 \x01(\t\x12\x0f\n\x07\x64\x65tails\x18\x03 \x03(\t\x12\x12\n\nloses_data\x18\x04 \x01(\x08\x12\x0f\n\x07\x63ommand\x18\x05 \x01(\t\x12-\n\nexpires_in\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\"\\\n\x10MakePlanResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1d\n\x04plan\x18\x02 \x01(\x0b\x32\x0f.raftmq.v1.Plan\":\n\x10\x41pplyPlanRequest\x12\x0f\n\x07plan_id\x18\x01 \x01(\t\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"O\n\x11\x41pplyPlanResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0f\n\x07outcome\x18\x02 \x01(\t2\x94\x01\n\x05Plans\x12\x43\n\x08MakePlan\x12\x1a.raftmq.v1.MakePlanRequest\x1a\x1b.raftmq.v1.MakePlanResponse\x12\x46\n\tApplyPlan\x12\x1b.raftmq.v1.ApplyPlanRequest\x1a\x1c.raftmq.v1.ApplyPlanResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/admin.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\xb9\x0b\n\x0fMakePlanRequest\x12.\n\x0c\x63reate_topic\x18\x01 \x01(\x0b\x32\x16.raftmq.v1.TopicChangeH\x00\x12-\n\x0b\x61lter_topic\x18\x02 \x01(\x0b\x32\x16.raftmq.v1.TopicChangeH\x00\x12\x16\n\x0c\x64\x65lete_topic\x18\x03 \x01(\tH\x00\x12\x39\n\x12\x63reate_queue_group\x18\x04 \x01(\x0b\x32\x1b.raftmq.v1.QueueGroupChangeH\x00\x12\x38\n\x11\x61lter_queue_group\x18\x05 \x01(\x0b\x32\x1b.raftmq.v1.QueueGroupChangeH\x00\x12\x35\n\x12\x64\x65lete_queue_group\x18\x06 \x01(\x0b\x32\x17.raftmq.v1.QueueSubjectH\x00\x12\x36\n\rclose_breaker\x18\x07 \x01(\x0b\x32\x1d.raftmq.v1.ResumeGroupRequestH\x00\x12+\n\x07redrive\x18\x08 \x01(\x0b\x32\x18.raftmq.v1.LettersChangeH\x00\x12(\n\x04\x64rop\x18\t \x01(\x0b\x32\x18.raftmq.v1.LettersChangeH\x00\x12\x37\n\rreset_offsets\x18\n \x01(\x0b\x32\x1e.raftmq.v1.ResetOffsetsRequestH\x00\x12\x46\n\x15\x64\x65lete_consumer_group\x18\x0b \x01(\x0b\x32%.raftmq.v1.DeleteConsumerGroupRequestH\x00\x12=\n\x10\x64\x65\x63lare_exchange\x18\x0c \x01(\x0b\x32!.raftmq.v1.DeclareExchangeRequestH\x00\x12;\n\x0f\x64\x65lete_exchange\x18\r \x01(\x0b\x32 .raftmq.v1.DeleteExchangeRequestH\x00\x12&\n\x04\x62ind\x18\x0e \x01(\x0b\x32\x16.raftmq.v1.BindRequestH\x00\x12*\n\x06unbind\x18\x0f \x01(\x0b\x32\x18.raftmq.v1.UnbindRequestH\x00\x12\x31\n\ndrain_node\x18\x10 \x01(\x0b\x32\x1b.raftmq.v1.DrainNodeRequestH\x00\x12-\n\x08\x61\x64\x64_node\x18\x11 \x01(\x0b\x32\x19.raftmq.v1.AddNodeRequestH\x00\x12\x35\n\x0cmove_replica\x18\x12 \x01(\x0b\x32\x1d.raftmq.v1.MoveReplicaRequestH\x00\x12;\n\x0ftransfer_leader\x18\x13 \x01(\x0b\x32 .raftmq.v1.TransferLeaderRequestH\x00\x12,\n\x07\x62\x61lance\x18\x14 \x01(\x0b\x32\x19.raftmq.v1.BalanceRequestH\x00\x12=\n\x10\x63\x61ncel_operation\x18\x15 \x01(\x0b\x32!.raftmq.v1.CancelOperationRequestH\x00\x12?\n\x11\x61\x62ort_transaction\x18\x16 \x01(\x0b\x32\".raftmq.v1.AbortTransactionRequestH\x00\x12(\n\x05purge\x18\x17 \x01(\x0b\x32\x17.raftmq.v1.PurgeRequestH\x00\x12/\n\tmove_back\x18\x18 \x01(\x0b\x32\x1a.raftmq.v1.MoveBackRequestH\x00\x12N\n\x19\x63hange_replication_factor\x18\x19 \x01(\x0b\x32).raftmq.v1.ChangeReplicationFactorRequestH\x00\x12\x31\n\nset_policy\x18\x1a \x01(\x0b\x32\x1b.raftmq.v1.SetPolicyRequestH\x00\x12\x37\n\rdelete_policy\x18\x1b \x01(\x0b\x32\x1e.raftmq.v1.DeletePolicyRequestH\x00\x42\x08\n\x06\x63hange\"]\n\x0bTopicChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\npartitions\x18\x02 \x01(\r\x12\x1a\n\x12replication_factor\x18\x03 \x01(\r\x12\x10\n\x08settings\x18\x04 \x03(\t\"B\n\x10QueueGroupChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08settings\x18\x03 \x03(\t\"\x92\x01\n\rLettersChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x16\n\tpartition\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\'\n\x06\x66ilter\x18\x04 \x01(\x0b\x32\x17.raftmq.v1.LetterFilter\x12\x14\n\x0cmax_messages\x18\x05 \x01(\rB\x0c\n\n_partition\"\xbf\x01\n\x04Plan\x12\x0f\n\x07plan_id\x18\x01 \x01(\t\x12\x0f\n\x07summary\x18\x02 \x01(\t\x12\x0f\n\x07\x64\x65tails\x18\x03 \x03(\t\x12\x12\n\nloses_data\x18\x04 \x01(\x08\x12\x0f\n\x07\x63ommand\x18\x05 \x01(\t\x12-\n\nexpires_in\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1c\n\x0fremoved_records\x18\x07 \x01(\x04H\x00\x88\x01\x01\x42\x12\n\x10_removed_records\"\\\n\x10MakePlanResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1d\n\x04plan\x18\x02 \x01(\x0b\x32\x0f.raftmq.v1.Plan\":\n\x10\x41pplyPlanRequest\x12\x0f\n\x07plan_id\x18\x01 \x01(\t\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"O\n\x11\x41pplyPlanResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0f\n\x07outcome\x18\x02 \x01(\t2\x94\x01\n\x05Plans\x12\x43\n\x08MakePlan\x12\x1a.raftmq.v1.MakePlanRequest\x1a\x1b.raftmq.v1.MakePlanResponse\x12\x46\n\tApplyPlan\x12\x1b.raftmq.v1.ApplyPlanRequest\x1a\x1c.raftmq.v1.ApplyPlanResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.v1.plans_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MAKEPLANREQUEST']._serialized_start=249
-  _globals['_MAKEPLANREQUEST']._serialized_end=1606
-  _globals['_TOPICCHANGE']._serialized_start=1608
-  _globals['_TOPICCHANGE']._serialized_end=1701
-  _globals['_QUEUEGROUPCHANGE']._serialized_start=1703
-  _globals['_QUEUEGROUPCHANGE']._serialized_end=1769
-  _globals['_LETTERSCHANGE']._serialized_start=1772
-  _globals['_LETTERSCHANGE']._serialized_end=1918
-  _globals['_PLAN']._serialized_start=1921
-  _globals['_PLAN']._serialized_end=2062
-  _globals['_MAKEPLANRESPONSE']._serialized_start=2064
-  _globals['_MAKEPLANRESPONSE']._serialized_end=2156
-  _globals['_APPLYPLANREQUEST']._serialized_start=2158
-  _globals['_APPLYPLANREQUEST']._serialized_end=2216
-  _globals['_APPLYPLANRESPONSE']._serialized_start=2218
-  _globals['_APPLYPLANRESPONSE']._serialized_end=2297
-  _globals['_PLANS']._serialized_start=2300
-  _globals['_PLANS']._serialized_end=2448
+  _globals['_MAKEPLANREQUEST']._serialized_start=272
+  _globals['_MAKEPLANREQUEST']._serialized_end=1737
+  _globals['_TOPICCHANGE']._serialized_start=1739
+  _globals['_TOPICCHANGE']._serialized_end=1832
+  _globals['_QUEUEGROUPCHANGE']._serialized_start=1834
+  _globals['_QUEUEGROUPCHANGE']._serialized_end=1900
+  _globals['_LETTERSCHANGE']._serialized_start=1903
+  _globals['_LETTERSCHANGE']._serialized_end=2049
+  _globals['_PLAN']._serialized_start=2052
+  _globals['_PLAN']._serialized_end=2243
+  _globals['_MAKEPLANRESPONSE']._serialized_start=2245
+  _globals['_MAKEPLANRESPONSE']._serialized_end=2337
+  _globals['_APPLYPLANREQUEST']._serialized_start=2339
+  _globals['_APPLYPLANREQUEST']._serialized_end=2397
+  _globals['_APPLYPLANRESPONSE']._serialized_start=2399
+  _globals['_APPLYPLANRESPONSE']._serialized_end=2478
+  _globals['_PLANS']._serialized_start=2481
+  _globals['_PLANS']._serialized_end=2629
 # @@protoc_insertion_point(module_scope)

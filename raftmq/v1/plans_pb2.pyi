@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from raftmq.v1 import admin_pb2 as _admin_pb2
 from raftmq.v1 import cluster_pb2 as _cluster_pb2
 from raftmq.v1 import exchanges_pb2 as _exchanges_pb2
 from raftmq.v1 import groups_pb2 as _groups_pb2
@@ -55,6 +56,8 @@ class MakePlanRequest(_message.Message):
     PURGE_FIELD_NUMBER: _builtins.int
     MOVE_BACK_FIELD_NUMBER: _builtins.int
     CHANGE_REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    SET_POLICY_FIELD_NUMBER: _builtins.int
+    DELETE_POLICY_FIELD_NUMBER: _builtins.int
     delete_topic: _builtins.str
     """The name of the topic."""
     @_builtins.property
@@ -115,6 +118,10 @@ class MakePlanRequest(_message.Message):
 
     @_builtins.property
     def change_replication_factor(self) -> _cluster_pb2.ChangeReplicationFactorRequest: ...
+    @_builtins.property
+    def set_policy(self) -> _admin_pb2.SetPolicyRequest: ...
+    @_builtins.property
+    def delete_policy(self) -> _admin_pb2.DeletePolicyRequest: ...
     def __init__(
         self,
         *,
@@ -143,12 +150,14 @@ class MakePlanRequest(_message.Message):
         purge: _queue_pb2.PurgeRequest | None = ...,
         move_back: _queue_pb2.MoveBackRequest | None = ...,
         change_replication_factor: _cluster_pb2.ChangeReplicationFactorRequest | None = ...,
+        set_policy: _admin_pb2.SetPolicyRequest | None = ...,
+        delete_policy: _admin_pb2.DeletePolicyRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["create_topic", "alter_topic", "delete_topic", "create_queue_group", "alter_queue_group", "delete_queue_group", "close_breaker", "redrive", "drop", "reset_offsets", "delete_consumer_group", "declare_exchange", "delete_exchange", "bind", "unbind", "drain_node", "add_node", "move_replica", "transfer_leader", "balance", "cancel_operation", "abort_transaction", "purge", "move_back", "change_replication_factor"]  # noqa: Y015
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["create_topic", "alter_topic", "delete_topic", "create_queue_group", "alter_queue_group", "delete_queue_group", "close_breaker", "redrive", "drop", "reset_offsets", "delete_consumer_group", "declare_exchange", "delete_exchange", "bind", "unbind", "drain_node", "add_node", "move_replica", "transfer_leader", "balance", "cancel_operation", "abort_transaction", "purge", "move_back", "change_replication_factor", "set_policy", "delete_policy"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
@@ -263,6 +272,7 @@ class Plan(_message.Message):
     LOSES_DATA_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
     EXPIRES_IN_FIELD_NUMBER: _builtins.int
+    REMOVED_RECORDS_FIELD_NUMBER: _builtins.int
     plan_id: _builtins.str
     summary: _builtins.str
     """What will happen, in a sentence."""
@@ -270,6 +280,10 @@ class Plan(_message.Message):
     """Applying the plan permanently loses records, messages or offsets."""
     command: _builtins.str
     """An equivalent shell command, if there is one. It acts on the state at the time it is run."""
+    removed_records: _builtins.int
+    """For a change of settings or policies, the most existing records that it deletes, now or when
+    they reach a new limit. It is unset for other changes, and if the records cannot be counted.
+    """
     @_builtins.property
     def details(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Further details, one line each."""
@@ -285,12 +299,15 @@ class Plan(_message.Message):
         loses_data: _builtins.bool = ...,
         command: _builtins.str = ...,
         expires_in: _duration_pb2.Duration | None = ...,
+        removed_records: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_in", b"expires_in"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_removed_records", b"_removed_records", "expires_in", b"expires_in", "removed_records", b"removed_records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "details", b"details", "expires_in", b"expires_in", "loses_data", b"loses_data", "plan_id", b"plan_id", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_removed_records", b"_removed_records", "command", b"command", "details", b"details", "expires_in", b"expires_in", "loses_data", b"loses_data", "plan_id", b"plan_id", "removed_records", b"removed_records", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__removed_records: _TypeAlias = _typing.Literal["removed_records"]  # noqa: Y015
+    _WhichOneofArgType__removed_records: _TypeAlias = _typing.Literal["_removed_records", b"_removed_records"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__removed_records) -> _WhichOneofReturnType__removed_records | None: ...
 
 Global___Plan: _TypeAlias = Plan  # noqa: Y015
 

@@ -2187,8 +2187,9 @@ class MoveBackRequest(_message.Message):
     max_messages: _builtins.int
     """Maximum number of messages to move. 0 means all that are there when the call starts."""
     allow_duplicates: _builtins.bool
-    """A moved message is a new record, so the other queue groups of its topic receive it a second time.
-    If a possible destination has such groups, the call fails with FAILED_PRECONDITION unless this is set.
+    """A moved message is a new record, so the other queue groups and the consumer groups of its topic
+    receive it a second time. If a possible destination has such groups, the call fails with
+    FAILED_PRECONDITION unless this is set.
     """
     def __init__(
         self,

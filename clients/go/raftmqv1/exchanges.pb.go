@@ -1219,8 +1219,10 @@ type PublishRequest struct {
 	// Wait until the node has this metadata version, and fail with NOT_READY if that takes too long.
 	// With 0, the node routes by its current metadata, which may lag briefly.
 	MinMetadataVersion uint64 `protobuf:"varint,11,opt,name=min_metadata_version,json=minMetadataVersion,proto3" json:"min_metadata_version,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Return each topic's result even if all topics have failed, instead of failing the call.
+	AlwaysReturnResults bool `protobuf:"varint,12,opt,name=always_return_results,json=alwaysReturnResults,proto3" json:"always_return_results,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
@@ -1328,6 +1330,13 @@ func (x *PublishRequest) GetMinMetadataVersion() uint64 {
 		return x.MinMetadataVersion
 	}
 	return 0
+}
+
+func (x *PublishRequest) GetAlwaysReturnResults() bool {
+	if x != nil {
+		return x.AlwaysReturnResults
+	}
+	return false
 }
 
 type TopicResult struct {
@@ -1535,7 +1544,7 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12*\n" +
 	"\x05steps\x18\x03 \x03(\v2\x14.raftmq.v1.RouteStepR\x05steps\x12)\n" +
-	"\x10metadata_version\x18\x04 \x01(\x04R\x0fmetadataVersion\"\xda\x03\n" +
+	"\x10metadata_version\x18\x04 \x01(\x04R\x0fmetadataVersion\"\x8e\x04\n" +
 	"\x0ePublishRequest\x12\x1a\n" +
 	"\bexchange\x18\x01 \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\x02 \x01(\tR\n" +
@@ -1550,7 +1559,8 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"message_id\x18\t \x01(\tR\tmessageId\x12(\n" +
 	"\rpartition_key\x18\n" +
 	" \x01(\fH\x00R\fpartitionKey\x88\x01\x01\x120\n" +
-	"\x14min_metadata_version\x18\v \x01(\x04R\x12minMetadataVersionB\x10\n" +
+	"\x14min_metadata_version\x18\v \x01(\x04R\x12minMetadataVersion\x122\n" +
+	"\x15always_return_results\x18\f \x01(\bR\x13alwaysReturnResultsB\x10\n" +
 	"\x0e_partition_key\"\x87\x01\n" +
 	"\vTopicResult\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12&\n" +

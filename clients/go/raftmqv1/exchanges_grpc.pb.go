@@ -50,9 +50,9 @@ type ExchangesClient interface {
 	// Shows where a publish would be routed, and why, without appending anything.
 	TraceRoute(ctx context.Context, in *TraceRouteRequest, opts ...grpc.CallOption) (*TraceRouteResponse, error)
 	// Appends the same records to every topic that the exchange routes to. This is not atomic: each
-	// topic succeeds or fails independently and has its own result. Retrying with the same
-	// `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-	// of the bindings.
+	// topic succeeds or fails independently and has its own result. If no topic takes any record,
+	// the call fails with the error of one of them. Retrying with the same `message_id` completes what
+	// is missing without duplicates. Any node routes, using its own copy of the bindings.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
 }
 
@@ -156,9 +156,9 @@ type ExchangesServer interface {
 	// Shows where a publish would be routed, and why, without appending anything.
 	TraceRoute(context.Context, *TraceRouteRequest) (*TraceRouteResponse, error)
 	// Appends the same records to every topic that the exchange routes to. This is not atomic: each
-	// topic succeeds or fails independently and has its own result. Retrying with the same
-	// `message_id` completes what is missing without duplicates. Any node routes, using its own copy
-	// of the bindings.
+	// topic succeeds or fails independently and has its own result. If no topic takes any record,
+	// the call fails with the error of one of them. Retrying with the same `message_id` completes what
+	// is missing without duplicates. Any node routes, using its own copy of the bindings.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
 	mustEmbedUnimplementedExchangesServer()
 }

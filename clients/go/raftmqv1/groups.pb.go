@@ -1134,7 +1134,9 @@ func (x *FetchOffsetsResponse) GetInDoubt() []*TopicPartitions {
 type ListConsumerGroupsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only those of one coordinator, by the partition of the internal topic. Unset: all.
-	Coordinator   *uint32 `protobuf:"varint,1,opt,name=coordinator,proto3,oneof" json:"coordinator,omitempty"`
+	Coordinator *uint32 `protobuf:"varint,1,opt,name=coordinator,proto3,oneof" json:"coordinator,omitempty"`
+	// Only the groups that subscribe to this topic, or have offsets in it. Empty: all.
+	Topic         string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1174,6 +1176,13 @@ func (x *ListConsumerGroupsRequest) GetCoordinator() uint32 {
 		return *x.Coordinator
 	}
 	return 0
+}
+
+func (x *ListConsumerGroupsRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
 }
 
 type GroupListing struct {
@@ -2221,9 +2230,10 @@ const file_raftmq_v1_groups_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x124\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x1a.raftmq.v1.CommittedOffsetR\aoffsets\x126\n" +
 	"\bassigned\x18\x03 \x03(\v2\x1a.raftmq.v1.TopicPartitionsR\bassigned\x125\n" +
-	"\bin_doubt\x18\x04 \x03(\v2\x1a.raftmq.v1.TopicPartitionsR\ainDoubt\"R\n" +
+	"\bin_doubt\x18\x04 \x03(\v2\x1a.raftmq.v1.TopicPartitionsR\ainDoubt\"h\n" +
 	"\x19ListConsumerGroupsRequest\x12%\n" +
-	"\vcoordinator\x18\x01 \x01(\rH\x00R\vcoordinator\x88\x01\x01B\x0e\n" +
+	"\vcoordinator\x18\x01 \x01(\rH\x00R\vcoordinator\x88\x01\x01\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topicB\x0e\n" +
 	"\f_coordinator\"w\n" +
 	"\fGroupListing\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +

@@ -53,6 +53,8 @@ type MakePlanRequest struct {
 	//	*MakePlanRequest_Purge
 	//	*MakePlanRequest_MoveBack
 	//	*MakePlanRequest_ChangeReplicationFactor
+	//	*MakePlanRequest_SetPolicy
+	//	*MakePlanRequest_DeletePolicy
 	Change        isMakePlanRequest_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -320,6 +322,24 @@ func (x *MakePlanRequest) GetChangeReplicationFactor() *ChangeReplicationFactorR
 	return nil
 }
 
+func (x *MakePlanRequest) GetSetPolicy() *SetPolicyRequest {
+	if x != nil {
+		if x, ok := x.Change.(*MakePlanRequest_SetPolicy); ok {
+			return x.SetPolicy
+		}
+	}
+	return nil
+}
+
+func (x *MakePlanRequest) GetDeletePolicy() *DeletePolicyRequest {
+	if x != nil {
+		if x, ok := x.Change.(*MakePlanRequest_DeletePolicy); ok {
+			return x.DeletePolicy
+		}
+	}
+	return nil
+}
+
 type isMakePlanRequest_Change interface {
 	isMakePlanRequest_Change()
 }
@@ -430,6 +450,14 @@ type MakePlanRequest_ChangeReplicationFactor struct {
 	ChangeReplicationFactor *ChangeReplicationFactorRequest `protobuf:"bytes,25,opt,name=change_replication_factor,json=changeReplicationFactor,proto3,oneof"`
 }
 
+type MakePlanRequest_SetPolicy struct {
+	SetPolicy *SetPolicyRequest `protobuf:"bytes,26,opt,name=set_policy,json=setPolicy,proto3,oneof"`
+}
+
+type MakePlanRequest_DeletePolicy struct {
+	DeletePolicy *DeletePolicyRequest `protobuf:"bytes,27,opt,name=delete_policy,json=deletePolicy,proto3,oneof"`
+}
+
 func (*MakePlanRequest_CreateTopic) isMakePlanRequest_Change() {}
 
 func (*MakePlanRequest_AlterTopic) isMakePlanRequest_Change() {}
@@ -479,6 +507,10 @@ func (*MakePlanRequest_Purge) isMakePlanRequest_Change() {}
 func (*MakePlanRequest_MoveBack) isMakePlanRequest_Change() {}
 
 func (*MakePlanRequest_ChangeReplicationFactor) isMakePlanRequest_Change() {}
+
+func (*MakePlanRequest_SetPolicy) isMakePlanRequest_Change() {}
+
+func (*MakePlanRequest_DeletePolicy) isMakePlanRequest_Change() {}
 
 type TopicChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -701,10 +733,13 @@ type Plan struct {
 	// Applying the plan permanently loses records, messages or offsets.
 	LosesData bool `protobuf:"varint,4,opt,name=loses_data,json=losesData,proto3" json:"loses_data,omitempty"`
 	// An equivalent shell command, if there is one. It acts on the state at the time it is run.
-	Command       string               `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
-	ExpiresIn     *durationpb.Duration `protobuf:"bytes,6,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Command   string               `protobuf:"bytes,5,opt,name=command,proto3" json:"command,omitempty"`
+	ExpiresIn *durationpb.Duration `protobuf:"bytes,6,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
+	// For a change of settings or policies, the most existing records that it deletes, now or when
+	// they reach a new limit. It is unset for other changes, and if the records cannot be counted.
+	RemovedRecords *uint64 `protobuf:"varint,7,opt,name=removed_records,json=removedRecords,proto3,oneof" json:"removed_records,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Plan) Reset() {
@@ -777,6 +812,13 @@ func (x *Plan) GetExpiresIn() *durationpb.Duration {
 		return x.ExpiresIn
 	}
 	return nil
+}
+
+func (x *Plan) GetRemovedRecords() uint64 {
+	if x != nil && x.RemovedRecords != nil {
+		return *x.RemovedRecords
+	}
+	return 0
 }
 
 type MakePlanResponse struct {
@@ -941,7 +983,7 @@ var File_raftmq_v1_plans_proto protoreflect.FileDescriptor
 
 const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"\n" +
-	"\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\x9e\r\n" +
+	"\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/admin.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\xa3\x0e\n" +
 	"\x0fMakePlanRequest\x12;\n" +
 	"\fcreate_topic\x18\x01 \x01(\v2\x16.raftmq.v1.TopicChangeH\x00R\vcreateTopic\x129\n" +
 	"\valter_topic\x18\x02 \x01(\v2\x16.raftmq.v1.TopicChangeH\x00R\n" +
@@ -970,7 +1012,10 @@ const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"\x11abort_transaction\x18\x16 \x01(\v2\".raftmq.v1.AbortTransactionRequestH\x00R\x10abortTransaction\x12/\n" +
 	"\x05purge\x18\x17 \x01(\v2\x17.raftmq.v1.PurgeRequestH\x00R\x05purge\x129\n" +
 	"\tmove_back\x18\x18 \x01(\v2\x1a.raftmq.v1.MoveBackRequestH\x00R\bmoveBack\x12g\n" +
-	"\x19change_replication_factor\x18\x19 \x01(\v2).raftmq.v1.ChangeReplicationFactorRequestH\x00R\x17changeReplicationFactorB\b\n" +
+	"\x19change_replication_factor\x18\x19 \x01(\v2).raftmq.v1.ChangeReplicationFactorRequestH\x00R\x17changeReplicationFactor\x12<\n" +
+	"\n" +
+	"set_policy\x18\x1a \x01(\v2\x1b.raftmq.v1.SetPolicyRequestH\x00R\tsetPolicy\x12E\n" +
+	"\rdelete_policy\x18\x1b \x01(\v2\x1e.raftmq.v1.DeletePolicyRequestH\x00R\fdeletePolicyB\b\n" +
 	"\x06change\"\x8c\x01\n" +
 	"\vTopicChange\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
@@ -990,7 +1035,7 @@ const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"\x06filter\x18\x04 \x01(\v2\x17.raftmq.v1.LetterFilterR\x06filter\x12!\n" +
 	"\fmax_messages\x18\x05 \x01(\rR\vmaxMessagesB\f\n" +
 	"\n" +
-	"_partition\"\xc6\x01\n" +
+	"_partition\"\x88\x02\n" +
 	"\x04Plan\x12\x17\n" +
 	"\aplan_id\x18\x01 \x01(\tR\x06planId\x12\x18\n" +
 	"\asummary\x18\x02 \x01(\tR\asummary\x12\x18\n" +
@@ -999,7 +1044,9 @@ const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"loses_data\x18\x04 \x01(\bR\tlosesData\x12\x18\n" +
 	"\acommand\x18\x05 \x01(\tR\acommand\x128\n" +
 	"\n" +
-	"expires_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\texpiresIn\"j\n" +
+	"expires_in\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\texpiresIn\x12,\n" +
+	"\x0fremoved_records\x18\a \x01(\x04H\x00R\x0eremovedRecords\x88\x01\x01B\x12\n" +
+	"\x10_removed_records\"j\n" +
 	"\x10MakePlanResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12#\n" +
 	"\x04plan\x18\x02 \x01(\v2\x0f.raftmq.v1.PlanR\x04plan\"P\n" +
@@ -1056,9 +1103,11 @@ var file_raftmq_v1_plans_proto_goTypes = []any{
 	(*PurgeRequest)(nil),                   // 23: raftmq.v1.PurgeRequest
 	(*MoveBackRequest)(nil),                // 24: raftmq.v1.MoveBackRequest
 	(*ChangeReplicationFactorRequest)(nil), // 25: raftmq.v1.ChangeReplicationFactorRequest
-	(*LetterFilter)(nil),                   // 26: raftmq.v1.LetterFilter
-	(*durationpb.Duration)(nil),            // 27: google.protobuf.Duration
-	(*ResponseHeader)(nil),                 // 28: raftmq.v1.ResponseHeader
+	(*SetPolicyRequest)(nil),               // 26: raftmq.v1.SetPolicyRequest
+	(*DeletePolicyRequest)(nil),            // 27: raftmq.v1.DeletePolicyRequest
+	(*LetterFilter)(nil),                   // 28: raftmq.v1.LetterFilter
+	(*durationpb.Duration)(nil),            // 29: google.protobuf.Duration
+	(*ResponseHeader)(nil),                 // 30: raftmq.v1.ResponseHeader
 }
 var file_raftmq_v1_plans_proto_depIdxs = []int32{
 	1,  // 0: raftmq.v1.MakePlanRequest.create_topic:type_name -> raftmq.v1.TopicChange
@@ -1085,20 +1134,22 @@ var file_raftmq_v1_plans_proto_depIdxs = []int32{
 	23, // 21: raftmq.v1.MakePlanRequest.purge:type_name -> raftmq.v1.PurgeRequest
 	24, // 22: raftmq.v1.MakePlanRequest.move_back:type_name -> raftmq.v1.MoveBackRequest
 	25, // 23: raftmq.v1.MakePlanRequest.change_replication_factor:type_name -> raftmq.v1.ChangeReplicationFactorRequest
-	26, // 24: raftmq.v1.LettersChange.filter:type_name -> raftmq.v1.LetterFilter
-	27, // 25: raftmq.v1.Plan.expires_in:type_name -> google.protobuf.Duration
-	28, // 26: raftmq.v1.MakePlanResponse.header:type_name -> raftmq.v1.ResponseHeader
-	4,  // 27: raftmq.v1.MakePlanResponse.plan:type_name -> raftmq.v1.Plan
-	28, // 28: raftmq.v1.ApplyPlanResponse.header:type_name -> raftmq.v1.ResponseHeader
-	0,  // 29: raftmq.v1.Plans.MakePlan:input_type -> raftmq.v1.MakePlanRequest
-	6,  // 30: raftmq.v1.Plans.ApplyPlan:input_type -> raftmq.v1.ApplyPlanRequest
-	5,  // 31: raftmq.v1.Plans.MakePlan:output_type -> raftmq.v1.MakePlanResponse
-	7,  // 32: raftmq.v1.Plans.ApplyPlan:output_type -> raftmq.v1.ApplyPlanResponse
-	31, // [31:33] is the sub-list for method output_type
-	29, // [29:31] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	26, // 24: raftmq.v1.MakePlanRequest.set_policy:type_name -> raftmq.v1.SetPolicyRequest
+	27, // 25: raftmq.v1.MakePlanRequest.delete_policy:type_name -> raftmq.v1.DeletePolicyRequest
+	28, // 26: raftmq.v1.LettersChange.filter:type_name -> raftmq.v1.LetterFilter
+	29, // 27: raftmq.v1.Plan.expires_in:type_name -> google.protobuf.Duration
+	30, // 28: raftmq.v1.MakePlanResponse.header:type_name -> raftmq.v1.ResponseHeader
+	4,  // 29: raftmq.v1.MakePlanResponse.plan:type_name -> raftmq.v1.Plan
+	30, // 30: raftmq.v1.ApplyPlanResponse.header:type_name -> raftmq.v1.ResponseHeader
+	0,  // 31: raftmq.v1.Plans.MakePlan:input_type -> raftmq.v1.MakePlanRequest
+	6,  // 32: raftmq.v1.Plans.ApplyPlan:input_type -> raftmq.v1.ApplyPlanRequest
+	5,  // 33: raftmq.v1.Plans.MakePlan:output_type -> raftmq.v1.MakePlanResponse
+	7,  // 34: raftmq.v1.Plans.ApplyPlan:output_type -> raftmq.v1.ApplyPlanResponse
+	33, // [33:35] is the sub-list for method output_type
+	31, // [31:33] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_plans_proto_init() }
@@ -1106,6 +1157,7 @@ func file_raftmq_v1_plans_proto_init() {
 	if File_raftmq_v1_plans_proto != nil {
 		return
 	}
+	file_raftmq_v1_admin_proto_init()
 	file_raftmq_v1_cluster_proto_init()
 	file_raftmq_v1_exchanges_proto_init()
 	file_raftmq_v1_groups_proto_init()
@@ -1139,8 +1191,11 @@ func file_raftmq_v1_plans_proto_init() {
 		(*MakePlanRequest_Purge)(nil),
 		(*MakePlanRequest_MoveBack)(nil),
 		(*MakePlanRequest_ChangeReplicationFactor)(nil),
+		(*MakePlanRequest_SetPolicy)(nil),
+		(*MakePlanRequest_DeletePolicy)(nil),
 	}
 	file_raftmq_v1_plans_proto_msgTypes[3].OneofWrappers = []any{}
+	file_raftmq_v1_plans_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

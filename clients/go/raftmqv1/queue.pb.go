@@ -4353,8 +4353,9 @@ type MoveBackRequest struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Maximum number of messages to move. 0 means all that are there when the call starts.
 	MaxMessages uint32 `protobuf:"varint,3,opt,name=max_messages,json=maxMessages,proto3" json:"max_messages,omitempty"`
-	// A moved message is a new record, so the other queue groups of its topic receive it a second time.
-	// If a possible destination has such groups, the call fails with FAILED_PRECONDITION unless this is set.
+	// A moved message is a new record, so the other queue groups and the consumer groups of its topic
+	// receive it a second time. If a possible destination has such groups, the call fails with
+	// FAILED_PRECONDITION unless this is set.
 	AllowDuplicates bool `protobuf:"varint,4,opt,name=allow_duplicates,json=allowDuplicates,proto3" json:"allow_duplicates,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

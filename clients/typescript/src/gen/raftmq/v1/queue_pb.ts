@@ -2282,8 +2282,9 @@ export type MoveBackRequest = Message<"raftmq.v1.MoveBackRequest"> & {
   maxMessages: number;
 
   /**
-   * A moved message is a new record, so the other queue groups of its topic receive it a second time.
-   * If a possible destination has such groups, the call fails with FAILED_PRECONDITION unless this is set.
+   * A moved message is a new record, so the other queue groups and the consumer groups of its topic
+   * receive it a second time. If a possible destination has such groups, the call fails with
+   * FAILED_PRECONDITION unless this is set.
    *
    * @generated from field: bool allow_duplicates = 4;
    */
