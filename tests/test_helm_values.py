@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import runpy
 import shutil
 import subprocess
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from raftmq.config.loader import parse
 from tools import helm_schema
@@ -153,9 +157,35 @@ def test_helm_push_worker_has_its_own_user_and_no_cluster_key() -> None:
     pod = spec["template"]["spec"]
     (container,) = pod["containers"]
     assert container["args"][-5:] == ["--timeout=100s", "--", "-t", "g", "https://h/$$(RAFTMQ_USER)"]
-    assert "--no-create" in container["args"]
+    assert "--create" not in container["args"]
     assert (spec["replicas"], pod["terminationGracePeriodSeconds"]) == (0, 130)
     assert {"name": "RAFTMQ_USER", "value": "u"} in container["env"]
     secrets = {volume["secret"]["secretName"]: volume["secret"].get("items") for volume in pod["volumes"]}
     assert secrets == {"raftmq-tls": [{"key": "ca.pem", "path": "ca.pem"}], "s": None}
     assert "user" in template(*(value for value in values if ".user=" not in value)).stderr
+
+
+@needs_helm
+def test_chart_renews_the_certificates_that_it_has_issued_after_half_of_their_lifetime(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.syspath_prepend(CHART / "scripts")
+    script = runpy.run_path(str(CHART / "scripts/renew.py"))
+    objects = filter(None, yaml.load_all(template("tls.validForDays=10").stdout, yaml.CSafeLoader))
+    by_name = {(one["kind"], one["metadata"]["name"]): one for one in objects}
+    after_rollback = by_name["Job", "raftmq-renew-rollback"]
+    assert after_rollback["spec"] == by_name["CronJob", "raftmq-renew"]["spec"]["jobTemplate"]["spec"]
+    files, authority = (script["decoded"](by_name["Secret", f"raftmq-{name}"]["data"]) for name in ("tls", "authority"))
+    now = datetime.now(UTC)
+    assert script["renewed_files"](files, authority, 10, now + timedelta(days=4)) == {}
+
+    renewed = script["renewed_files"](files, authority, 10, now + timedelta(days=6))
+    assert set(renewed) == {name for name in files if name.startswith("node-")}
+    old, new = (x509.load_pem_x509_certificate(source["node-2.pem"]) for source in (files, renewed))
+    new.verify_directly_issued_by(x509.load_pem_x509_certificate(files["ca.pem"]))
+    assert new.public_key() == load_pem_private_key(renewed["node-2.key"], None).public_key()
+    assert new.not_valid_after_utc > now + timedelta(days=15)
+    for kind in (x509.SubjectAlternativeName, x509.ExtendedKeyUsage):
+        assert new.extensions.get_extension_for_class(kind) == old.extensions.get_extension_for_class(kind)
+    for values in ("tls.certManager.enabled=true", "tls.existingSecret=own"):
+        assert "CronJob" not in template(values).stdout

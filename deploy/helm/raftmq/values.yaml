@@ -50,7 +50,7 @@ serviceAccount:
 
 tls:
   # A Secret with ca.pem, access.seed, and node-ID.pem and node-ID.key for each node. Without it, the chart creates a
-  # certificate authority, and issues new node certificates at each upgrade. Tools that only render the chart, such as
+  # certificate authority, and a CronJob that renews the node certificates. Tools that only render the chart, such as
   # Argo CD, cannot keep generated secrets: with them, set this and admin.existingSecret.
   existingSecret: ""
   validForDays: 365

@@ -106,6 +106,19 @@ def test_helm_upgrade_renews_certificates_without_a_restart(release: Release) ->
     assert release.pod_ids() == pods
 
 
+def test_renewal_job_replaces_certificates_that_are_due_and_helm_can_still_upgrade(release: Release) -> None:
+    pods = release.pod_ids()
+    old = served_certificates(release)
+    spec = release.plane.get("cronjob", "raftmq-renew")["spec"]["jobTemplate"]["spec"]
+    [lifetime] = (one for one in spec["template"]["spec"]["containers"][0]["env"] if one["name"] == "VALID_FOR_DAYS")
+    lifetime["value"] = "1000"  # less than half of that is left
+    release.plane.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "renew"}, "spec": spec})
+    release.wait_until(lambda: not served_certificates(release) & old)
+    assert len(release.healthy_nodes()) == 3
+    release.upgrade()
+    assert release.pod_ids() == pods
+
+
 def test_standby_helm_release_mirrors_another_and_can_be_promoted(plane: ControlPlane, release: Release) -> None:
     login = {"ca.pem": plane.secret("raftmq-tls")["ca.pem"], "password": plane.secret("raftmq-admin")["password"]}
     plane.put_secret("source", login)

@@ -13,11 +13,11 @@ TIMEOUT_S = 30
 CONTENT_TYPES = {"PATCH": "application/merge-patch+json", "APPLY": "application/apply-patch+yaml"}
 
 
-def call(method: str, path: str, body: object = None) -> Any:
+def call(method: str, path: str, body: object = None, *, manager: str = "raftmq") -> Any:
     """Return the response, or None if the object to get or delete does not exist. Any other error ends the program.
 
     ``{namespace}`` in `path` stands for the pod's namespace. The method ``APPLY`` creates or updates an object with
-    server-side apply. Unlike a POST, a Role can limit that to one name.
+    server-side apply, as the field manager `manager`. Unlike a POST, a Role can limit that to one name.
     """
     path = path.replace("{namespace}", (ACCOUNT / "namespace").read_text())
     connection = HTTPSConnection(
@@ -31,7 +31,7 @@ def call(method: str, path: str, body: object = None) -> Any:
         "Content-Type": CONTENT_TYPES.get(method, "application/json"),
     }
     if method == "APPLY":
-        method, path = "PATCH", f"{path}?fieldManager=raftmq&force=true"
+        method, path = "PATCH", f"{path}?fieldManager={manager}&force=true"
     connection.request(method, path, None if body is None else json.dumps(body), headers)
     response = connection.getresponse()
     text = response.read().decode()
@@ -53,3 +53,7 @@ def claim(release: str, node: int) -> str:
 
 def config_map(name: str) -> str:
     return f"/api/v1/namespaces/{{namespace}}/configmaps/{name}"
+
+
+def secret(name: str) -> str:
+    return f"/api/v1/namespaces/{{namespace}}/secrets/{name}"

@@ -35,7 +35,7 @@ data:
 {{- end }}
 {{- $seed := get $stored "access.seed" | default (randBytes 32 | sha256sum | b64enc) }}
 ---
-# No pod mounts this Secret, because its key can issue certificates.
+# No pod mounts this Secret, because its key can issue certificates. Only the renewal job may read it.
 apiVersion: v1
 kind: Secret
 metadata:
