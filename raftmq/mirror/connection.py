@@ -51,6 +51,9 @@ class MirrorConnection:
         """Return the name of the caller's user, or "" if it is anonymous."""
         return (await self.read(rpc_methods.WHO_AM_I, access_pb2.WhoAmIRequest())).user
 
+    async def enforces_acls(self, user: str) -> bool:
+        return (await self.read(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(user=user))).are_enforced
+
     async def hidden_resource_kinds(self, user: str) -> set[Resource]:
         """Return the kinds of resources whose lists may be incomplete, because `user` may not describe them all."""
         listed = await self.read(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(user=user))

@@ -12,6 +12,7 @@ from raftmq.common.virtual_hosts import local_name, name_in_same_vhost, prefix_o
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
 from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unimplemented, UnknownBinding
 from raftmq.mirror import state_catalog
+from raftmq.mirror.access_comparison import compare_access
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.definition_scope import Exported, Scope, SelectedTopics
 from raftmq.mirror.definitions import DefinitionKind, VirtualHosts
@@ -63,6 +64,7 @@ class DefinitionSync:
     def __init__(self, source: MirrorConnection, destination: MirrorConnection, included: Collection[str]) -> None:
         self._source = source
         self._destination = destination
+        self._included = included
         self._kinds_to_copy = state_catalog.copied_definitions(included)
         self._seen_in_source: set[Key] = set()
         """The items of the destination that the source has had."""
@@ -104,6 +106,9 @@ class DefinitionSync:
         scope = Scope(selection, source.items)
         findings = _unreadable_kind_findings(source, selection) + _omitted_binding_findings(source, scope)
         findings += await self._delayed_message_findings(source, scope, selection)
+        if source.user and await self._are_both_secured(source.user, present.user):
+            own_users = source.user, present.user
+            findings += await compare_access(self._source, self._destination, self._included, own_users)
         seen = set[Key]()
         pending = set[Key]()
         for definition in self._kinds_to_copy:
@@ -141,6 +146,9 @@ class DefinitionSync:
         self._seen_in_source = seen
         self._previously_differing = pending
         return findings
+
+    async def _are_both_secured(self, source_user: str, own_user: str) -> bool:
+        return await self._source.enforces_acls(source_user) and await self._destination.enforces_acls(own_user)
 
     async def _delayed_message_findings(
         self, source: Snapshot, scope: Scope, selection: SelectedTopics

@@ -107,7 +107,7 @@ async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Sid
     await east.admin.create_topic("logins", partitions=1)
     await east.users.add("shop", "the first password")
     async with mirroring(east, west, "logins"):
-        assert await differences(west, "logins") == []
+        assert await differences(west, "logins") == [Kind.USERS], "it could not log in after a failover"
     assert "shop" not in await Users().export(MirrorConnection(west))
     async with mirroring(east, west, "logins", include=[Kind.USERS]):
         assert await differences(west, "logins") == []
@@ -115,6 +115,16 @@ async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Sid
         assert await differences(west, "logins") == []
     async with sides[1].login("shop") as shop:
         assert await MirrorConnection(shop).user() == "shop"
+
+
+async def test_mirror_reports_acls_that_it_does_not_copy_as_a_difference(sides: list[Side]) -> None:
+    east, west = (side.admin for side in sides)
+    await east.admin.create_topic("guarded", partitions=1)
+    await east.admin.grant_role("till", "producer", topics=["guarded"])
+    async with mirroring(east, west, "guarded"):
+        assert await differences(west, "guarded") == [Kind.ACLS]
+        await west.admin.grant_role("till", "producer", topics=["guarded"])
+        assert await differences(west, "guarded") == []
 
 
 async def test_mirror_reports_but_does_not_delete_copied_bindings_it_may_no_longer_read_in_the_source(
@@ -138,7 +148,7 @@ async def test_mirror_reports_copied_sqs_access_keys_as_a_difference_until_their
     await east.admin.create_topic("keys", partitions=1)
     key = await east.users.add_key("sender")
     async with mirroring(east, west, "keys"):
-        assert await differences(west, "keys") == []
+        assert set(await differences(west, "keys")) == {Kind.ACCESS_KEYS, Kind.USERS}
     assert not await west.users.list_keys()
     async with mirroring(east, west, "keys", include=[Kind.USERS]):
         assert await differences(west, "keys") == [Kind.ACCESS_KEYS]
