@@ -36,7 +36,7 @@ from typing import (
     overload,
 )
 
-from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, WaitingParts, named, waited
+from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, WaitingParts, eager, waited
 from raftmq.client._blocking.admin_wrappers import Inner as Inner  # kept for compatibility
 from raftmq.client._blocking.futures import with_thread_future
 from raftmq.client._blocking.key_value_table import BlockingTable, WithTables
@@ -482,14 +482,14 @@ class BlockingClient(WithTables):
         ``monitoring``, ``queues``, ``plans``, ``policies``, ``transactions`` and ``users``. For example,
         ``client.sync.admin.create_topic("orders")``
         waits for its result."""
-        self.admin = named(client.admin, "admin")
-        """The asynchronous API. Its methods return coroutines, which do nothing until you pass them to `run`. The same
-        applies to the next four attributes."""
-        self.cluster = named(client.cluster, "cluster")
-        self.connections = named(client.connections, "connections")
-        self.exchanges = named(client.exchanges, "exchanges")
-        self.groups = named(client.groups, "groups")
-        self.queues = named(client.queues, "queues")
+        self.admin = eager(client.admin, "admin", self._thread)
+        """The API for coroutines that you pass to `run`. Anywhere else, a call runs at once, raises its error, and
+        returns a finished awaitable, from which `run` gets the result. The same applies to the next five attributes."""
+        self.cluster = eager(client.cluster, "cluster", self._thread)
+        self.connections = eager(client.connections, "connections", self._thread)
+        self.exchanges = eager(client.exchanges, "exchanges", self._thread)
+        self.groups = eager(client.groups, "groups", self._thread)
+        self.queues = eager(client.queues, "queues", self._thread)
 
     @overload
     def consumer(

@@ -294,12 +294,19 @@ async def test_blocking_client_runs_async_admin_methods_through_its_sync_proxy_o
     await program(cluster, work)
 
 
-async def test_unawaited_admin_call_on_the_blocking_client_warns_and_shows_the_synchronous_call(
-    cluster: Cluster,
-) -> None:
+async def test_admin_call_on_the_blocking_client_runs_at_once_and_only_once(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
-        with pytest.warns(RuntimeWarning, match=r"call client.sync.admin.list_topics\(...\), or client.run\("):
-            client.admin.list_topics()
+        created = client.admin.create_topic("t", partitions=1)
+        assert [topic.name for topic in client.sync.admin.list_topics()] == ["t"]
+        assert client.run(created).name == "t"
+        with pytest.raises(errors.AlreadyExists):
+            client.admin.create_topic("t")
+
+        async def delete() -> object:
+            await client.admin.delete_topic((await created).name)
+            return await client.admin.list_topics()
+
+        assert client.run(delete()) == client.run(client.admin.list_topics()) == ()
 
     await program(cluster, work)
 

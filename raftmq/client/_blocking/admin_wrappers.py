@@ -6,10 +6,22 @@ Each method is listed explicitly, so that type checkers and editors know its par
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Generic,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    cast,
+)
 
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.access_rules import Users
@@ -102,31 +114,49 @@ class Facade(Generic[Block]):
         self.__exit__(None, None, None)
 
 
-def named(inner: Inner, name: str) -> Inner:
-    """Wrap an asynchronous API so that, if a caller forgets ``await``, Python's "never awaited" warning names the
-    blocking method to use instead. The warning shows only a coroutine's name, so the coroutines are renamed.
+def eager(inner: Inner, name: str, thread: LoopThread) -> Inner:
+    """Wrap an asynchronous API so that a call runs at once, whether or not anything awaits its result.
+
+    On the client's own thread, which must not block, a call returns an ordinary coroutine.
     """
-    return cast(Inner, _CoroutineNamingProxy(inner, name))
+    return cast(Inner, _EagerProxy(inner, name, thread))
 
 
-class _CoroutineNamingProxy:
-    """A proxy that renames the coroutines of an object, so that a "never awaited" warning names the blocking call."""
+class _Finished(Coroutine[Any, Any, R]):
+    """A coroutine that only returns a known result. Unlike a native one, it may go unawaited without a warning."""
 
-    def __init__(self, inner: object, name: str) -> None:
+    def __init__(self, result: R) -> None:
+        self._result = result
+
+    def send(self, value: object, /) -> NoReturn:
+        raise StopIteration(self._result)
+
+    def throw(self, error: Any, /, *_: Any) -> NoReturn:
+        raise error
+
+    def close(self) -> None:
+        pass
+
+    def __await__(self) -> Generator[Any, None, R]:
+        yield from ()
+        return self._result
+
+
+class _EagerProxy:
+    def __init__(self, inner: object, name: str, thread: LoopThread) -> None:
         self._inner = inner
         self._name = name
+        self._thread = thread
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._inner, name)
         if not inspect.iscoroutinefunction(attribute):
             return attribute
-        method = f"{self._name}.{name}"
 
         @wraps(attribute)
         def call(*args: Any, **kwargs: Any) -> Any:
             work = attribute(*args, **kwargs)
-            work.__qualname__ = f"client.{method}: call client.sync.{method}(...), or client.run(client.{method}(...));"
-            return work
+            return work if self._thread.is_current else _Finished(self._thread.run(work))
 
         return call
 
