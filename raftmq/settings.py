@@ -372,7 +372,10 @@ class QueueSettings(_WithDepth):
         "priority.",
     )  # fmt: skip
     single_active_worker: bool = setting(
-        False, BOOL, since=11, help="Deliver each partition's messages to only one consumer, while the others stand by."
+        False,
+        BOOL,
+        since=11,
+        help="Deliver messages to only one consumer, while the others stand by. The topic must have one partition.",
     )
     late_acks: bool = setting(
         False, BOOL, since=11,

@@ -32,8 +32,10 @@ from raftmq.errors import (
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 
 if TYPE_CHECKING:
-    from raftmq.core.metadata.image import MetadataImage
+    from raftmq.core.metadata.image import MetadataImage, TopicRecord
 
+SINGLE_WORKER_TOPICS = 17
+"""The cluster version from which the controller keeps a queue with a single active worker to one partition."""
 GROUPS_OF_TOPIC_MAX = 100
 """Queue groups that a topic may have. Every partition of the topic keeps separate state for each group."""
 
@@ -131,10 +133,26 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
             f"the topic has reached the limit of {GROUPS_OF_TOPIC_MAX} queue groups", field="group"
         )
     _check_dead_letter_topic(image, request)
+    if request.settings.single_active_worker and not (existing_group and existing_group.settings.single_active_worker):
+        topic = image.topics[request.topic]
+        check_single_active_worker(image, topic, len(topic.partitions), "settings.single_active_worker")
     if existing_group is not None and existing_group.own_settings == request.settings:
         return []
     number = image.next_queue_group_id if existing_group is None else existing_group.id
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
+
+
+def check_single_active_worker(image: MetadataImage, topic: TopicRecord, partitions: int, field: str) -> None:
+    """Raise PreconditionFailed unless a queue on `topic` would have one active worker with this many `partitions`.
+
+    Each partition's leader chooses its own worker. A mirror is exempt, because it must copy whatever its source has.
+    """
+    if partitions > 1 and not topic.mirror_source and image.cluster_version >= SINGLE_WORKER_TOPICS:
+        raise PreconditionFailed(
+            f"a queue with a single active worker needs a topic with one partition, because each partition would "
+            f"choose its own worker, but {topic.name} would have {partitions}",
+            field=field,
+        )
 
 
 def create_initial_groups(

@@ -39,7 +39,7 @@ from raftmq.core.metadata.placement import (
     place_replicas,
     with_preferred_leader,
 )
-from raftmq.core.metadata.queue_groups import create_initial_groups, find
+from raftmq.core.metadata.queue_groups import check_single_active_worker, create_initial_groups, find
 from raftmq.core.metadata.validation import check_name, check_range
 from raftmq.core.raft.membership import majority
 from raftmq.core.records.state_machine import TopicKind
@@ -141,7 +141,8 @@ def create_topic(
     check_mirror_source(request.mirror_source)
     if request.name in image.topics:
         raise AlreadyExists(f"topic {request.name} exists", field="name")
-    partitions = request.partitions or policy.partitions
+    has_single_worker = any(settings.single_active_worker for _, settings in request.queue_groups)
+    partitions = request.partitions or (1 if has_single_worker else policy.partitions)
     replicas = request.replication_factor or policy.replication_factor
     check_range(partitions, 1, policy.partitions_max, "partitions")
     streams.check_single_partition(request.name, request.settings, partitions)
@@ -295,6 +296,8 @@ def _add_partitions(
             "within a message group",
             field="partitions",
         )
+    if any(group.settings.single_active_worker for group in image.queue_groups_of(topic.topic_id)):
+        check_single_active_worker(image, topic, wanted, "partitions")
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_cluster_partition_limit(image, wanted - present, policy)
     if assignments:

@@ -429,7 +429,10 @@ def _add_queue_limits(seed: int, plan: Plan) -> None:
     limited = draw_queue_backlog_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
     plan.queues[0] = replace(plan.queues[0], settings=limited)
     losses = Random(f"losses {seed}")
-    plan.queues = [queue_workload.draw_limit_settings(losses, queue, plan.election_ms) for queue in plan.queues]
+    plan.queues = [
+        queue_workload.draw_limit_settings(losses, queue, plan.election_ms, plan.topics[queue.topic])
+        for queue in plan.queues
+    ]
     leases = Random(f"leases {seed}")
     plan.queues = [queue_workload.draw_lease_settings(leases, queue) for queue in plan.queues]
     timing = Random(f"timing {seed}")

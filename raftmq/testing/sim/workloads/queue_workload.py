@@ -164,7 +164,7 @@ def draw_optional_features(rng: Random, plans: Sequence[QueuePlan]) -> list[Queu
     return plans
 
 
-def draw_limit_settings(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+def draw_limit_settings(rng: Random, plan: QueuePlan, election_ms: int, partitions: int = 1) -> QueuePlan:
     """With probability one half, add random settings to a work queue for expiry, overflow, delivery limits, priorities
     and a single active worker."""
     if rng.random() < 0.5:
@@ -177,7 +177,7 @@ def draw_limit_settings(rng: Random, plan: QueuePlan, election_ms: int) -> Queue
         depth_counts_leased=rng.random() < 0.3,
         deliveries_max=rng.choice((0, 1, 2)),
         priority_turns=rng.choice((0, 3)),
-        single_active_worker=rng.random() < 0.25,
+        single_active_worker=rng.random() < 0.25 and partitions == 1,
     )
     if not settings.depth and rng.random() < 0.4:
         settings = replace(settings, max_depth_records=rng.choice((1, 5)), overflow="drop_oldest")
