@@ -23,7 +23,7 @@ def test_nodes_share_one_session_key_that_survives_restarts_and_is_not_in_the_me
         cluster.pass_time(1)
         for node in (1, 2, 3):
             cluster.stop(node)
-        cluster.nodes[1].start()
+        cluster.nodes[1].boot()
         cluster.until(lambda: cluster.up() == [1])
         assert cluster.node_core(1).session_keys.current() == key, "a login needs no controller"
 
