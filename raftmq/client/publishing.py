@@ -427,6 +427,7 @@ class PublishingClient:
                 acks=acks.value,
                 message_id=message_id or generated_id(uuid4().hex),
                 min_metadata_version=self.exchanges.version,
+                always_return_results=True,
             )
             published = await _ExchangePublish(_IdempotentRetrier(self._router, timeout_ms), request).run()
             if raise_errors:

@@ -118,11 +118,11 @@ async def test_publish_reports_which_topics_accepted_and_which_rejected(
     assert ended.document["refused_by"] == ["b"]
 
 
-async def test_unroutable_publish_is_reported_and_fails_if_mandatory(client_command: Command) -> None:
+async def test_unroutable_publish_fails_unless_it_is_allowed(client_command: Command) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
-    ended = await client_command("publish", "all", stdin=b"x\ny\n")
+    ended = await client_command("publish", "all", "--allow-unroutable", stdin=b"x\ny\n")
     assert (ended.code, "2 records reached no topic" in ended.err) == (OK, True)
-    refused = await client_command("publish", "all", "--mandatory", stdin=b"x\n")
+    refused = await client_command("publish", "all", stdin=b"x\n")
     assert refused.code == REFUSED
     assert "'raftmq exchange trace" in refused.err
     unknown = await client_command("publish", "nope", stdin=b"x\n")

@@ -38,15 +38,19 @@ async def publish(
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
     mandatory: Annotated[
-        bool, typer.Option("--mandatory", help="Fail if a record is not routed to any topic.")
-    ] = False,
+        bool,
+        typer.Option(
+            "--mandatory/--allow-unroutable", help="Fail if the records are not routed to any topic, or discard them."
+        ),
+    ] = True,
     acks: AcksOption = AcksName.ALL,
     message_id: Annotated[
         str,
         typer.Option(
             metavar="ID",
             help="An idempotency key for the whole input: running the command again with the same input and id writes "
-            "no duplicates to any topic. Each batch of up to 500 lines gets its own message id: ID/1, ID/2 and so on.",
+            "no duplicates within a topic's deduplication window, by default ten minutes. Each batch of up to 500 "
+            "lines gets its own message id: ID/1, ID/2 and so on.",
         ),
     ] = "",
     as_json: JsonOption = False,

@@ -63,6 +63,8 @@ BYTES_MAX = 64 * 1024 * 1024
 """Maximum number of bytes that one publish appends over all topics."""
 VERSION_WAIT_MS = 2_000
 """How long to wait for a metadata version that other nodes already have."""
+FAILED_TOPICS_NAMED = 10
+"""The most topics that an error names, because gRPC limits the size of its trailers."""
 MARGIN_MS = 40
 """Per-topic calls end this much before the Publish deadline, so that their results still reach the caller."""
 DELIVERY_MS = 10_000
@@ -268,6 +270,19 @@ class PublishMethod:
         return self._round_robin.next(topic)
 
 
+def _raise_if_all_failed(results: Sequence[exchanges_pb2.TopicResult]) -> None:
+    """Raise the error of one topic if none took any record. A retriable one comes first, because a retry may help."""
+    if not results or not all(result.HasField("error") and not result.partitions for result in results):
+        return
+    errors = {result.topic: grpc_status.from_message(result.error) for result in results}
+    topic, error = max(errors.items(), key=lambda failure: failure[1].retriable)
+    error.message = f"topic {topic}: {error.message}"
+    error.metadata |= {"failed": ",".join(list(errors)[:FAILED_TOPICS_NAMED])}
+    if any(other.outcome is not Outcome.NOT_APPLIED for other in errors.values()):
+        error.outcome = Outcome.UNKNOWN
+    raise error
+
+
 def _check_publish_request(request: exchanges_pb2.PublishRequest) -> None:
     """Validate a Publish request before it is routed to any topic, so that an invalid request appends nothing and the
     error names a field of the Publish request.
@@ -367,8 +382,16 @@ class ExchangeService:
             controller_handler(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
             unary(rpc_methods.LIST_EXCHANGES, self.list_exchanges),
             unary(rpc_methods.TRACE_ROUTE, self.trace_route),
-            unary(rpc_methods.PUBLISH, self._publish_method.publish),
+            unary(rpc_methods.PUBLISH, self.publish),
         ]
+
+    async def publish(
+        self, request: exchanges_pb2.PublishRequest, context: CallContext
+    ) -> exchanges_pb2.PublishResponse:
+        response = await self._publish_method.publish(request, context)
+        if not request.always_return_results:
+            _raise_if_all_failed(response.results)
+        return response
 
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext

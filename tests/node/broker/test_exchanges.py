@@ -163,10 +163,17 @@ async def test_publish_failure_in_one_topic_does_not_affect_the_others(node: Nod
     assert (taken.topic, taken.HasField("error"), len(taken.partitions)) == ("orders", False, 1)
 
 
-async def test_publish_reports_an_error_per_topic_when_all_fail(node: Node) -> None:
+async def test_publish_fails_when_all_topics_fail_unless_it_asks_for_their_results(node: Node) -> None:
     set_up_exchanges(node)
+    request = Publish(exchange="events", routing_key="a.b", records=[RECORD])
+    node.host.errors += [PreconditionFailed("read-only"), NotEnoughReplicas("one of two")]
+    error = await rejection(node.exchanges.Publish(request))
+    assert (type(error), error.outcome) == (NotEnoughReplicas, Outcome.NOT_APPLIED)
+    assert error.metadata["failed"] == "single,orders"
+
+    request.always_return_results = True
     node.host.errors += [NotEnoughReplicas("one of two"), NotEnoughReplicas("one of two")]
-    answer = await node.exchanges.Publish(Publish(exchange="events", routing_key="a.b", records=[RECORD]))
+    answer = await node.exchanges.Publish(request)
     assert [result.error.reason for result in answer.results] == ["NOT_ENOUGH_REPLICAS"] * 2
 
 
