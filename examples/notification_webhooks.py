@@ -67,6 +67,7 @@ async def main(address: str) -> None:
         secret_file = Path(stack.enter_context(TemporaryDirectory()), "secrets")
         await asyncio.to_thread(secret_file.write_text, secret)
         for channel in CHANNELS:
+            await client.queues.set_group(channel, "gateway", raftmq.QueueSettings())
             url = f"http://127.0.0.1:{server.addresses[0][1]}/{channel}"
             command = ["queue", "push", channel, "gateway", url, f"--secret-file={secret_file}", "--proxy="]
             worker = await asyncio.create_subprocess_exec(

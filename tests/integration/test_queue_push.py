@@ -206,15 +206,15 @@ async def test_webhook_worker_paused_by_http_429_stops_on_sigterm_without_counti
     assert [(message.attempts, message.failures) for message in await queue.peek("ready")] == [(0, 0)] * 5
 
 
-async def test_webhook_worker_creates_its_queue_group_only_at_startup_and_never_with_the_no_create_flag(
+async def test_webhook_worker_creates_its_queue_group_only_at_startup_and_only_if_asked_to(
     queue: Queue, receiver: Receiver
 ) -> None:
     queue.partitions = 3
     await queue.create(17)
     await queue.client.queues.delete_group("orders", "billing")
-    async with queue.pushing(receiver.url, "--no-create") as worker:
-        assert (await worker.wait(), "raftmq queue create orders billing" in queue.log) == (4, True)
     async with queue.pushing(receiver.url) as worker:
+        assert (await worker.wait(), "raftmq queue create orders billing" in queue.log) == (4, True)
+    async with queue.pushing(receiver.url, "--create") as worker:
         await receiver.received(17)
         await queue.until("acked", 17)
         await queue.client.queues.delete_group("orders", "billing")

@@ -44,11 +44,12 @@ async def push(
     content_type: Annotated[
         str, typer.Option(metavar="TYPE", help="The content type of messages that have no valid content-type header.")
     ] = "application/octet-stream",
-    no_create: Annotated[
+    creates: Annotated[
         bool,
         typer.Option(
-            "--no-create",
-            help="Fail if the queue group is missing, instead of creating one that sends all the topic's old messages.",
+            "--create/--no-create",
+            help="Create the queue group if it is missing, instead of failing. It then sends all the topic's old "
+            "messages.",
         ),
     ] = False,
     authorization_file: Annotated[
@@ -117,7 +118,7 @@ async def push(
     topic = queue_topic_name(name, group)
     logging.getLogger("raftmq").addHandler(RateLimitedLog())
     async with target.client(RetryNotifier(name, reads=True)) as client, endpoint:
-        await ensure_group_exists(client, topic, group, creates=not no_create)
+        await ensure_group_exists(client, topic, group, creates=creates)
         output.print_notice(f"delivering the messages of {name}, group {group}, to {route}")
         pusher = Pusher(client, topic, group, endpoint, secrets, content_type, authorization)
         try:

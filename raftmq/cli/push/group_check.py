@@ -64,7 +64,6 @@ async def _create_group_by_polling(client: Client, topic: str, group: str) -> Qu
     )
     backlog = sum(counts.backlog for counts in partitions)
     output.print_notice(
-        f"created the queue group {group}, which starts with the {backlog:,} messages that the topic already has; "
-        "--no-create prevents that"
+        f"created the queue group {group}, which starts with the {backlog:,} messages that the topic already has"
     )
     return description

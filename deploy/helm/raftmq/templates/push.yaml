@@ -25,7 +25,6 @@ spec:
           args:
             - queue
             - push
-            - --no-create
             - --secret-file=/etc/raftmq/push/secrets
             - --timeout={{ $timeout }}s
             {{- with $push.concurrency }}
