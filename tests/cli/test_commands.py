@@ -148,7 +148,7 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
         (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms must be at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
-        (("topic", "delete", "orders"), "--yes skips the confirmation"),
+        (("group", "delete", "billing"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),
         (("consume", "orders", "--from-beginning"), "'--from earliest' reads from the first record on"),
         (("produce", "-m", "hello"), "echo hello | raftmq produce TOPIC"),
@@ -207,6 +207,17 @@ async def test_produce_sends_nothing_from_a_file_with_an_invalid_row(
     (tmp_path / "a.csv").write_text("id,name\n" + "1,Ann\n" * 20_000 + "2\n")
     rejected = await client_command("produce", "orders", "a.csv", "--format", "csv")
     assert (rejected.code, "line 20002" in rejected.err, partition.values()) == (USAGE, True, [])
+
+
+@pytest.mark.parametrize("row", [",Ann", '"",Ann', ",Ann,"])
+async def test_produce_rejects_a_csv_row_whose_key_is_empty(
+    client_command: Command, cluster: Cluster, tmp_path: Path, row: str
+) -> None:
+    (partition,) = cluster.create("orders")
+    (tmp_path / "a.csv").write_text(f"id,name\n1,Bo\n{row}\n2,\n")
+    rejected = await client_command("produce", "orders", "a.csv", "--format", "csv", "--key", "id")
+    assert (rejected.code, partition.values()) == (USAGE, [])
+    assert "line 3: the key column 'id' is empty" in rejected.err
 
 
 async def test_produce_deletions_sends_a_tombstone_per_line(client_command: Command, cluster: Cluster) -> None:
@@ -676,3 +687,35 @@ async def test_cluster_upgrade_raises_the_version_only_after_confirmation(
     version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
     assert (early.code, "version 7 requires node 2 to be upgraded" in early.out) == (FAILED, True)
+
+
+@pytest.mark.parametrize("options", [(), ("--message-id", "erasure-7")])
+async def test_tombstones_go_to_every_partition_unless_one_is_named(
+    client_command: Command, options: tuple[str, ...]
+) -> None:
+    await client_command("topic", "create", "customers", "--compact", "--partitions", "3")
+    erase = ("produce", "customers", "--tombstones", "--json")
+    sent = await client_command(*erase, *options, stdin=b"ada\nbob\n")
+    assert sent.document["partitions"] == {"0": 2, "1": 2, "2": 2}
+    assert (await client_command(*erase, "-p", "1", stdin=b"eve\n")).document["partitions"] == {"1": 1}
+
+
+async def test_queue_with_a_single_active_worker_gets_and_keeps_one_partition(
+    client_command: Command, cluster: Cluster
+) -> None:
+    assert (await client_command("queue", "create", "exports", "exporter", "single_active_worker=true")).code == OK
+    async with raftmq.connect(cluster.addresses) as client:
+        single = raftmq.QueueSettings(single_active_worker=True)
+        await client.admin.create_topic("imports", queue_groups={"importer": single})
+        assert [len(topic.partitions) for topic in await client.admin.list_topics()] == [1, 1]
+    grown = await client_command("topic", "alter", "exports", "partitions=2")
+    assert (grown.code, "needs a topic with one partition" in " ".join(grown.err.split())) == (REFUSED, True)
+
+
+async def test_queue_pipe_prints_the_output_and_publishes_nothing(client_command: Command, cluster: Cluster) -> None:
+    cluster.create("jobs")
+    await client_command("produce", "jobs", stdin=b"socks\n")
+    piped = await client_command("queue", "pipe", "jobs", "packing", "--max", "1", "--wait", "1m", "--", "cat")
+    assert (piped.code, piped.out) == (OK, "socks")
+    async with raftmq.connect(cluster.addresses) as client:
+        assert sum(offsets.high_watermark for offsets in await client.list_offsets("jobs")) == 1

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -30,6 +31,9 @@ RUN_RECORDS = 100
 """Records without a key move on to the next partition after at most this many lines."""
 DRAIN_TIMEOUT_S = 5
 """How long an interrupted command waits for records that are not acknowledged yet."""
+
+Partitions = Sequence[int | None]
+"""The partitions that each get a copy of a record. None stands for the partition of its key."""
 
 
 class AcksName(Enum):
@@ -91,14 +95,15 @@ async def produce(
         typer.Option(
             metavar="ID",
             help="An idempotency key for the whole input: running the command again with the same input and id writes "
-            "no duplicates. Limited to 10,000 records.",
+            "no duplicates within the topic's deduplication window, by default ten minutes. Limited to 10,000 records.",
         ),
     ] = None,
     deletions: Annotated[
         bool,
         typer.Option(
             "--tombstones",
-            help="Treat each line as a key, and send a tombstone that deletes it from a compacted topic.",
+            help="Treat each line as a key, and delete it from a compacted topic. Its tombstone goes to every "
+            "partition, because clients differ in where they put a key, unless --partition names one.",
         ),
     ] = False,
     *,
@@ -140,11 +145,14 @@ async def produce(
     await _check_files(sources, given)
     try:
         async with target.client(RetryNotifier(name)) as client:
+            partitions: Partitions = [partition]
+            if deletions and partition is None:
+                partitions = range(len((await client.admin.describe_topic(name)).partitions))
             if message_id is not None:
-                await sender.send_with_message_id(client, sources, given, partition, message_id)
+                await sender.send_with_message_id(client, sources, given, partitions, message_id)
             else:
                 async with client.producer(name, acks=sender.acks, compression=compression) as producer:
-                    await sender.send_all(producer, sources, given, partition, client.time_ms)
+                    await sender.send_all(producer, sources, given, partitions, client.time_ms)
                 sender.raise_failure()
     except (asyncio.CancelledError, RaftmqError, CommandError) as end:
         output.print_notice(sender.describe_unsent(end))
@@ -207,11 +215,11 @@ class _Sender:
         self._failure: RaftmqError | None = None
 
     async def send_all(
-        self, producer: Producer, sources: list[Path], given: Input, partition: int | None, now_ms: Callable[[], int]
+        self, producer: Producer, sources: list[Path], given: Input, partitions: Partitions, now_ms: Callable[[], int]
     ) -> None:
         """Send the records of all sources. A cancelled task waits up to 5 s for outstanding acknowledgements."""
         try:
-            await self._send_all(producer, sources, given, partition, now_ms)
+            await self._send_all(producer, sources, given, partitions, now_ms)
         except asyncio.CancelledError:
             if self.unsettled_count:
                 # The event loop prints this, not this task: the next Ctrl-C would be raised into the task, which would
@@ -227,7 +235,7 @@ class _Sender:
             raise
 
     async def _send_all(
-        self, producer: Producer, sources: list[Path], given: Input, partition: int | None, now_ms: Callable[[], int]
+        self, producer: Producer, sources: list[Path], given: Input, partitions: Partitions, now_ms: Callable[[], int]
     ) -> None:
         extras = self._record_attributes
         quiet = line_reader.is_interactive(sources) or not output.notices.is_terminal
@@ -236,7 +244,7 @@ class _Sender:
             task = progress.add_task("produce", total=None)
             async for chunk in _read_rows(sources, given):
                 deliver_at_ms, expires_at_ms = extras.times(now_ms())
-                for key, value in chunk:
+                for (key, value), partition in product(chunk, partitions):
                     receipt = await producer.enqueue(
                         value,
                         key,
@@ -273,7 +281,7 @@ class _Sender:
         await producer.flush()
 
     async def send_with_message_id(
-        self, client: Client, sources: list[Path], given: Input, partition: int | None, message_id: str
+        self, client: Client, sources: list[Path], given: Input, partitions: Partitions, message_id: str
     ) -> None:
         """Send the records of all sources together, under `message_id`."""
         records: list[NewRecord] = []
@@ -281,14 +289,15 @@ class _Sender:
             records += [self._record_attributes.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
                 raise CommandError(f"--message-id supports at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
-        self.enqueued = len(records)
-        for receipt in await client.send_once(
-            self._topic, records, message_id=message_id, partition=partition, acks=self.acks
-        ):
-            self.acknowledged += receipt.count
-            self._counts_by_partition[receipt.partition] += receipt.count
-            self._duplicate_count += receipt.count if receipt.duplicate else 0
-            self._note_offsets(receipt.partition, receipt.base_offset, receipt.count)
+        for partition in partitions:
+            self.enqueued += len(records)
+            for receipt in await client.send_once(
+                self._topic, records, message_id=message_id, partition=partition, acks=self.acks
+            ):
+                self.acknowledged += receipt.count
+                self._counts_by_partition[receipt.partition] += receipt.count
+                self._duplicate_count += receipt.count if receipt.duplicate else 0
+                self._note_offsets(receipt.partition, receipt.base_offset, receipt.count)
 
     @property
     def unsettled_count(self) -> int:

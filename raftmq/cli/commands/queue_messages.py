@@ -440,6 +440,13 @@ async def pipe(
         int, typer.Option("--max", min=0, metavar="N", help="Stop after this many messages. 0 means no limit.")
     ] = 0,
     wait_ms: Annotated[int, duration_option("--wait", "Stop when no message has arrived for this long.")] = 1_000,
+    publish: Annotated[
+        bool,
+        typer.Option(
+            "--publish",
+            help="Append each line of the command's output to the message's topic, where all its readers get it.",
+        ),
+    ] = False,
     reply: Annotated[
         bool,
         typer.Option(
@@ -452,15 +459,15 @@ async def pipe(
         str,
         typer.Option(
             metavar="key|header:NAME",
-            help="Deduplicate by the message's key or by a header. The command still runs for every message, but only "
-            "one output per key is published. 'raftmq queue processed' shows whether a key has been seen.",
+            help="Deduplicate by the message's key or by a header. The command still runs for every message, but "
+            "--publish appends only one output per key. 'raftmq queue processed' shows whether a key has been seen.",
         ),
     ] = "",
 ) -> None:
-    """Run a command for each message, and publish its output.
+    """Run a command for each message, and acknowledge the message if the command succeeds.
 
-    Each output line is published to the message's partition with the message's key, atomically with the
-    acknowledgement. With --reply, the output goes only to the requester.
+    The command's output goes to standard output. With --publish, each line is instead appended to the message's
+    partition with the message's key, atomically with the acknowledgement. With --reply, it goes only to the requester.
 
     If the command fails, the message is retried. The lease is extended while the command runs, and Ctrl-C and SIGTERM
     wait for it to finish.
@@ -469,12 +476,14 @@ async def pipe(
         raise typer.BadParameter(f"the command '{words[0]}' was not found")
     if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
         raise typer.BadParameter("must be 'key' or 'header:NAME'", param_hint="--processed-key")
+    if publish and reply:
+        raise typer.BadParameter("cannot be combined with --reply", param_hint="--publish")
     ended: Counter[PipeResult] = Counter()
     async with (
         target.client(RetryNotifier(name, reads=True)) as client,
         client.queue(name, group, prefetch=1) as worker,
     ):
-        command_pipe = CommandPipe(words, group, processed_key, client if reply else None)
+        command_pipe = CommandPipe(words, group, processed_key, client if reply else None, publish)
         while (not maximum or ended.total() < maximum) and (message := await next_message(worker, wait_ms)) is not None:
             if (PIPED_BY, group.encode()) in message.headers:
                 await message.ack()
@@ -505,7 +514,9 @@ class CommandPipe:
     source: str = ""
     """The source of processed keys: ``key`` for the message's key, ``header:NAME`` for a header, or empty for none."""
     replies: Client | None = None
-    """The client that sends the command's output as the reply to a request. If it is None, the output is published."""
+    """The client that sends the command's output as the reply to a request, or None for no replies."""
+    publishes: bool = False
+    """Whether the command's output is appended to the topic."""
 
     async def process_uninterrupted(self, message: QueueMessage) -> PipeResult:
         """Run the external command for a message, then acknowledge or retry the message. This finishes even after
@@ -528,8 +539,9 @@ class CommandPipe:
 
     async def _run_and_settle(self, message: QueueMessage, is_ending: asyncio.Event) -> PipeResult:
         # A thread starts the process, not the event loop: gRPC complains about each process that the event loop starts.
+        stdout = PIPE if self.publishes or self.replies is not None else None
         ended = await asyncio.to_thread(
-            subprocess.run, self.words, input=message.value or b"", stdout=PIPE, check=False
+            subprocess.run, self.words, input=message.value or b"", stdout=stdout, check=False
         )
         if ended.returncode:
             if is_ending.is_set():
@@ -537,11 +549,11 @@ class CommandPipe:
             else:
                 await message.retry(error=f"{self.words[0]} exited with status {ended.returncode}")
             return "failed"
-        printed = ended.stdout.removesuffix(b"\n")
+        printed = (ended.stdout or b"").removesuffix(b"\n")
         if self.replies is not None and header(message, REPLY_TO):
             await self.replies.reply(message, printed)
         key = self._deduplication_key(message)
-        if self.replies is None and ended.stdout:
+        if self.publishes and ended.stdout:
             headers = [(PIPED_BY, self.group.encode())]
             records = [NewRecord(line, message.key, headers) for line in printed.split(b"\n")]
             is_first = await message.ack_and_publish(records, processed_key=key) is not None

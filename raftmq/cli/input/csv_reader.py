@@ -54,12 +54,14 @@ class CsvTable:
         *,
         quoting: Quoting = "auto",
         exact: bool = False,
+        rejects_empty_keys: bool = False,
         note: Note = lambda _: None,
     ) -> None:
         self.key = key
         """Name of the column with the key. Once the header is read, the name is spelled as there."""
         self._delimiter = delimiter
         self._is_plain_csv = exact
+        self._rejects_empty_keys = rejects_empty_keys
         self._print_notice = note
         self._layout = Layout(delimiter or ",") if exact else None
         self._quoting: Quoting = "csv" if exact and quoting == "auto" else quoting
@@ -228,7 +230,7 @@ class CsvTable:
         self._partial_row_lines = []
         self._partial_row_size = 0
         if self._columns is not None and len(fields) == len(self._columns) and any(fields):
-            return [dict(zip(self._columns, fields, strict=True))]
+            return [self._checked(dict(zip(self._columns, fields, strict=True)))]
         if not fields or (is_one_line and not self._is_plain_csv and self._is_empty_row(text)):
             self._empty_row_count += text.strip() != ""
             return []
@@ -236,7 +238,12 @@ class CsvTable:
             self._header_line = text if is_one_line else ""
             self._columns = self._parse_header(fields)
             return []
-        return [self._build_row(fields, self._columns)]
+        return [self._checked(self._build_row(fields, self._columns))]
+
+    def _checked(self, row: dict[str, str]) -> dict[str, str]:
+        if self._rejects_empty_keys and self.key is not None and not row[self.key]:
+            raise RowError(f"the key column '{self.key}' is empty")
+        return row
 
     def _is_empty_row(self, text: str) -> bool:
         """Return whether all fields are empty and unquoted. In a single-column table, spaces count as text."""

@@ -61,7 +61,9 @@ class Input:
             case "json":
                 return Parser(lambda line: _json_line_to_records(line, self.key, exact=exact))
             case "csv":
-                table = CsvTable(self.key, self.delimiter, quoting=self.quoting, exact=exact, note=note)
+                table = CsvTable(
+                    self.key, self.delimiter, quoting=self.quoting, exact=exact, rejects_empty_keys=True, note=note
+                )
                 return Parser(
                     lambda line: _csv_rows_to_records(table, table.feed_line(line)),
                     lambda: _csv_rows_to_records(table, table.end()),
