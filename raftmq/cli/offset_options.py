@@ -17,6 +17,7 @@ from raftmq.errors import OffsetOutOfRange
 
 if TYPE_CHECKING:
     from raftmq.client import Client
+    from raftmq.client.types import PartitionOffsets
 
 Position = Literal["earliest", "latest"] | int | datetime
 
@@ -40,6 +41,12 @@ def parse_start_position(text: str, now: datetime, option: str = "--from") -> Po
 def cluster_time(client: Client) -> datetime:
     """Return the cluster's time, on which relative times such as 15m are based, since the local clock may be wrong."""
     return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
+
+
+def resolve_offset(bounds: PartitionOffsets, offset: int | None) -> int:
+    """Return `offset` if it is given, or else the offset at the requested time, but at most the high watermark."""
+    wanted = bounds.offset_appended_at if offset is None else offset
+    return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
 
 
 async def check_offset_not_past_end(

@@ -22,6 +22,8 @@ class Plan:
     details: tuple[str, ...]
     loses_data: bool
     expires_in_ms: int
+    removed_records: int | None = None
+    """The most existing records that a change of settings or policies deletes. None if they were not counted."""
 
 
 class Plans(AdminApiBase):
@@ -38,7 +40,9 @@ class Plans(AdminApiBase):
         request = validating_constructor(plans_pb2.MakePlanRequest)(**change)
         response: plans_pb2.MakePlanResponse = await self._read(rpc_methods.MAKE_PLAN, request, TIMEOUT_MS)
         plan = response.plan
-        return Plan(plan.plan_id, plan.summary, tuple(plan.details), plan.loses_data, plan.expires_in.ToMilliseconds())
+        removed = plan.removed_records if plan.HasField("removed_records") else None
+        expires_in_ms = plan.expires_in.ToMilliseconds()
+        return Plan(plan.plan_id, plan.summary, tuple(plan.details), plan.loses_data, expires_in_ms, removed)
 
     async def apply(self, plan_id: str) -> str:
         """Apply a previewed change (a plan), and return a sentence that describes the result. The call is safe to

@@ -227,7 +227,7 @@ FETCH_OFFSETS = Method(groups_pb2.FetchOffsetsRequest, groups_pb2.FetchOffsetsRe
     [Need(DESCRIBE, GROUP, "group", UnknownGroup), _topic(DESCRIBE, "topics[].topic")], reads=True,
     filters={"offsets": {"topic": TOPIC}, "assigned": {"topic": TOPIC}, "in_doubt": {"topic": TOPIC}})
 LIST_CONSUMER_GROUPS = Method(groups_pb2.ListConsumerGroupsRequest, groups_pb2.ListConsumerGroupsResponse,
-    _SIGNED_IN, reads=True, filters={"groups": {"group": GROUP}, "groups[].topics": {ITSELF: TOPIC}})
+    [_topic(DESCRIBE)], reads=True, filters={"groups": {"group": GROUP}, "groups[].topics": {ITSELF: TOPIC}})
 DESCRIBE_CONSUMER_GROUP = Method(groups_pb2.DescribeConsumerGroupRequest, groups_pb2.DescribeConsumerGroupResponse,
     [Need(DESCRIBE, GROUP, "group", UnknownGroup)], reads=True, filters={"partitions": {"topic": TOPIC},
     "members[].topics": {ITSELF: TOPIC}, "members[].assigned": {"topic": TOPIC},

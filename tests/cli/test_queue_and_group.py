@@ -218,7 +218,7 @@ async def test_queue_commands_skip_a_message_with_an_already_processed_deduplica
     assert (await command("produce", "jobs", "-p", "1", "-H", "order=7", stdin=b"a\nb\n")).code == OK
     piped = await command(
         "queue", "pipe", "jobs", "packing", "--max", "7", "--wait-ms", TIMEOUT_MS, "--processed-key", "header:order",
-        "--", "sed", "s/^/packed /",
+        "--publish", "--", "sed", "s/^/packed /",
     )  # fmt: skip
     assert (piped.code, piped.err) == (
         OK,
@@ -277,7 +277,9 @@ async def test_produce_options_set_priority_delay_and_expiry(command: Command) -
 
 @pytest.mark.integration
 async def test_queue_over_its_depth_limit_drops_the_oldest_and_reports_the_count(command: Command) -> None:
-    altered = await command("queue", "set", "jobs", "mail", "max_depth_records=1", "overflow=drop_oldest", "--json")
+    altered = await command(
+        "queue", "set", "jobs", "mail", "max_depth_records=1", "overflow=drop_oldest", "--yes", "--json"
+    )
     settings = altered.document["settings"]
     assert (settings["max_depth_records"], settings["overflow"]) == (1, "drop_oldest")
 

@@ -196,7 +196,7 @@ async def test_rabbitmq_import_does_not_duplicate_a_vhost_already_imported_into_
     listed = (await command("vhost", "list", "--json")).out
     assert "shop~" in listed
     assert (await command("vhost", "delete", "shop")).code == REFUSED
-    assert (await command("vhost", "delete", "shop", "--force")).code == OK
+    assert (await command("vhost", "delete", "shop", "--force", "--yes")).code == OK
     assert [*(await read_topology(cluster))[0]] == ["orders"]
 
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from raftmq.cli import output
 from raftmq.cli.amqp_formatting import format_header_value
-from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command
 from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.cli.input.options import HeaderOption, parse_headers
+from raftmq.cli.removal_prompts import confirm_if_counted
+from raftmq.client import Client
 from raftmq.client.exchanges import (
     BindingDescription,
     ExchangeDescription,
@@ -20,7 +23,8 @@ from raftmq.client.exchanges import (
     HeaderMatchName,
     RouteDescription,
 )
-from raftmq.errors import AlreadyExists, UnknownExchange
+from raftmq.common.virtual_hosts import name_in_same_vhost
+from raftmq.errors import AlreadyExists, UnknownExchange, UnknownQueueGroup, UnknownTopic
 
 app = typer.Typer(help="Manage exchanges and bindings, and show where a record would be routed.", no_args_is_help=True)
 
@@ -100,17 +104,44 @@ async def declare(
 
 @app.command()
 @client_command
-async def delete(
+def delete(
     target: Target,
     name: ExchangeArgument,
     force: Annotated[
         bool, typer.Option("--force", help="Also delete the bindings from other exchanges to this one.")
     ] = False,
-) -> None:
-    """Delete an exchange and its bindings. Topics and their records are kept."""
-    async with target.client() as client:
-        await client.exchanges.delete(name, force=force)
-    output.print_text(f"deleted exchange {name}")
+    yes: YesOption = False,
+) -> Work:
+    """Delete an exchange and its bindings. Topics and their records are kept.
+
+    A delayed exchange loses the messages that are not due yet. If there may be any, the command counts them and asks,
+    unless --yes is given.
+    """
+    if not yes:
+        confirm_if_counted(target, partial(_count_delayed_messages, name), f"Delete exchange '{name}'?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.exchanges.delete(name, force=force)
+        output.print_text(f"deleted exchange {name}")
+
+    return work()
+
+
+async def _count_delayed_messages(name: str, client: Client) -> int:
+    """Return 0 unless the exchange is a delayed one, and else the waiting messages of all those in its virtual host."""
+    if not any(
+        exchange.name == name and "x-delayed-type" in exchange.label for exchange in await client.exchanges.list()
+    ):
+        return 0
+    # Import lazily, because this loads the whole metadata package.
+    from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
+
+    try:
+        _, partitions = await client.queues.describe_group(name_in_same_vhost(name, DELAYED_MESSAGES), AMQP)
+    except (UnknownTopic, UnknownQueueGroup):
+        return 0
+    return sum(counts.backlog for counts in partitions)
 
 
 @app.command()

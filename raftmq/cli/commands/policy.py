@@ -8,7 +8,8 @@ from typing import Annotated
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command
+from raftmq.cli.removal_prompts import confirm_if_removes
 from raftmq.client.policies import PolicyDescription
 
 app = typer.Typer(
@@ -28,7 +29,7 @@ OperatorOption = Annotated[
 
 @app.command("set")
 @client_command
-async def set_policy(
+def set_policy(
     target: Target,
     name: NameArgument,
     pattern: Annotated[
@@ -55,12 +56,13 @@ async def set_policy(
     ] = 0,
     vhost: VhostOption = "/",
     operator: OperatorOption = False,
-) -> None:
+    yes: YesOption = False,
+) -> Work:
     """Create or replace a policy for existing and future queues and exchanges.
 
     The keys of the definition are message-ttl, expires, max-length, max-length-bytes, overflow, delivery-limit,
-    dead-letter-exchange, dead-letter-routing-key, consumer-timeout, alert-after and alternate-exchange. A new limit
-    also removes the existing messages that exceed it.
+    dead-letter-exchange, dead-letter-routing-key, consumer-timeout, alert-after and alternate-exchange. If a new limit
+    deletes existing messages, the command counts them and asks, unless --yes is given.
     """
     try:
         keys = json.loads(definition)
@@ -68,11 +70,19 @@ async def set_policy(
         keys = None
     if not isinstance(keys, dict):
         raise typer.BadParameter("""must be a JSON object, such as '{"max-length": 1000}'""", param_hint="DEFINITION")
-    async with target.client() as client:
-        await client.policies.set(
-            name, pattern, keys, vhost=vhost, apply_to=apply_to, priority=priority, operator=operator
-        )
-    output.print_text(f"set policy {name}")
+    if not yes:
+        policy = {"vhost": vhost, "name": name, "pattern": pattern, "definition": json.dumps(keys)}
+        change = {"policy": policy | {"apply_to": apply_to, "priority": priority, "is_operator": operator}}
+        confirm_if_removes(target, lambda client: client.plans.make(set_policy=change))
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.policies.set(
+                name, pattern, keys, vhost=vhost, apply_to=apply_to, priority=priority, operator=operator
+            )
+        output.print_text(f"set policy {name}")
+
+    return work()
 
 
 @app.command("list")
@@ -97,10 +107,24 @@ async def list_policies(
 
 @app.command()
 @client_command
-async def delete(
-    target: Target, name: NameArgument, vhost: VhostOption = "/", operator: OperatorOption = False
-) -> None:
-    """Delete a policy. Its queues and exchanges get the next matching policy, or their own settings."""
-    async with target.client() as client:
-        await client.policies.delete(name, vhost=vhost, operator=operator)
-    output.print_text(f"deleted policy {name}")
+def delete(
+    target: Target,
+    name: NameArgument,
+    vhost: VhostOption = "/",
+    operator: OperatorOption = False,
+    yes: YesOption = False,
+) -> Work:
+    """Delete a policy. Its queues and exchanges get the next matching policy, or their own settings.
+
+    If that deletes existing messages, the command counts them and asks, unless --yes is given.
+    """
+    if not yes:
+        change = {"vhost": vhost, "name": name, "is_operator": operator}
+        confirm_if_removes(target, lambda client: client.plans.make(delete_policy=change))
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.policies.delete(name, vhost=vhost, operator=operator)
+        output.print_text(f"deleted policy {name}")
+
+    return work()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from shlex import quote
@@ -40,12 +41,15 @@ from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.commands.queue_push import push
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offset
+from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
 from raftmq.cli.time_options import format_timestamp, parse_time_option
+from raftmq.client import Client
+from raftmq.client.plans import Plan
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.temporary_queues import TemporaryQueue
-from raftmq.errors import RaftmqError, UnknownTopic
+from raftmq.errors import AlreadyExists, RaftmqError, UnknownQueueGroup, UnknownTopic
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, parse_stored_declaration
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
@@ -63,7 +67,7 @@ for command in (receive, ack, release, retry, park, extend, peek, pipe, push, pr
 
 @app.command()
 @client_command
-async def create(
+def create(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
@@ -71,44 +75,60 @@ async def create(
     exist_ok: Annotated[
         bool, typer.Option("--exist-ok", help="Succeed without changing anything if the queue group exists.")
     ] = False,
+    yes: YesOption = False,
     as_json: JsonOption = False,
-) -> None:
+) -> Work:
     """Create a work queue (queue group) on a topic. A missing topic is created with the cluster's defaults.
 
     The consumers of one group share the topic's messages, and each group receives every message.
     """
     changes: dict[str, Any] = parse_changes(QUEUE_GROUP_SETTINGS, settings or ())
-    async with target.client() as client:
-        try:
-            existing_groups = [
-                candidate for candidate in await client.queues.list_groups(name) if candidate.group == group
-            ]
-            await client.admin.describe_topic(name)
-        except UnknownTopic:
-            existing_groups = []
-            await client.admin.create_topic(name, retention_ms=0, exist_ok=True)
-            output.print_notice(f"created topic {name}")
-        if existing_groups and not exist_ok:
-            raise CommandError(
-                f"queue group {group} of topic {name} already exists",
-                hint="use 'raftmq queue set' to change its settings, or --exist-ok to ignore this",
-                code=ExitCode.REFUSED,
+
+    async def make_plan(client: Client) -> Plan | None:
+        with suppress(UnknownTopic, AlreadyExists):
+            return await client.plans.make(create_queue_group=_group_change(name, group, changes))
+        return None
+
+    if "retention" in changes and not yes:  # otherwise a new group deletes no record
+        confirm_if_removes(target, make_plan)
+
+    async def work() -> None:
+        async with target.client() as client:
+            try:
+                existing_groups = [
+                    candidate for candidate in await client.queues.list_groups(name) if candidate.group == group
+                ]
+                await client.admin.describe_topic(name)
+            except UnknownTopic:
+                existing_groups = []
+                partitions = 1 if changes.get("single_active_worker") else 0
+                await client.admin.create_topic(name, partitions=partitions, retention_ms=0, exist_ok=True)
+                output.print_notice(f"created topic {name}")
+            if existing_groups and not exist_ok:
+                raise CommandError(
+                    f"queue group {group} of topic {name} already exists",
+                    hint="use 'raftmq queue set' to change its settings, or --exist-ok to ignore this",
+                    code=ExitCode.REFUSED,
+                )
+            queue = (
+                existing_groups[0]
+                if existing_groups
+                else await client.queues.set_group(name, group, QueueSettings(**changes))
             )
-        queue = (
-            existing_groups[0]
+        message = (
+            f"group {group} of topic {name} already exists"
             if existing_groups
-            else await client.queues.set_group(name, group, QueueSettings(**changes))
+            else f"created group {group} of topic {name}"
         )
-    message = (
-        f"group {group} of topic {name} already exists" if existing_groups else f"created group {group} of topic {name}"
-    )
-    output.show_result(asdict(queue), message, as_json=as_json)
-    _warn_of_retention(name, {} if existing_groups else changes)
+        output.show_result(asdict(queue), message, as_json=as_json)
+        _warn_of_retention(name, {} if existing_groups else changes)
+
+    return work()
 
 
 @app.command("set")
 @client_command
-async def set_group(
+def set_group(
     target: Target,
     name: TopicArgument,
     group: GroupArgument,
@@ -122,24 +142,48 @@ async def set_group(
         ),
     ] = 0,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate the change without applying it.")] = False,
+    yes: YesOption = False,
     as_json: JsonOption = False,
-) -> None:
-    """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group."""
+) -> Work:
+    """Create or alter a queue group. Omitted settings stay unchanged, or get their defaults in a new group.
+
+    If the change deletes existing messages, the command counts them and asks, unless --yes is given.
+    """
     changes: dict[str, Any] = parse_changes(QUEUE_GROUP_SETTINGS, settings or ())
-    async with target.client() as client:
-        existing_groups = [candidate for candidate in await client.queues.list_groups(name) if candidate.group == group]
-        present = existing_groups[0].settings if existing_groups else QueueSettings()
-        version = if_version or (existing_groups[0].version if existing_groups else 0)
-        altered = await client.queues.set_group(
-            name, group, replace(present, **changes), expected_version=version, validate_only=dry_run
-        )
-        if dry_run:
-            change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.format_assignments(changes)}
-            await save_plan(client, **{"alter_queue_group" if existing_groups else "create_queue_group": change})
-    verb = "would be" if dry_run else "is now"
-    message = f"group {group} of topic {name} {verb} at version {altered.version}"
-    output.show_result(asdict(altered), message, as_json=as_json)
-    _warn_of_retention(name, changes)
+    change = _group_change(name, group, changes)
+
+    async def make_plan(client: Client) -> Plan:
+        try:
+            return await client.plans.make(alter_queue_group=change)
+        except UnknownQueueGroup:
+            return await client.plans.make(create_queue_group=change)
+
+    if changes and not (yes or dry_run):
+        confirm_if_removes(target, make_plan)
+
+    async def work() -> None:
+        async with target.client() as client:
+            existing_groups = [
+                candidate for candidate in await client.queues.list_groups(name) if candidate.group == group
+            ]
+            present = existing_groups[0].settings if existing_groups else QueueSettings()
+            version = if_version or (existing_groups[0].version if existing_groups else 0)
+            altered = await client.queues.set_group(
+                name, group, replace(present, **changes), expected_version=version, validate_only=dry_run
+            )
+            if dry_run:
+                await save_plan(client, **{"alter_queue_group" if existing_groups else "create_queue_group": change})
+        verb = "would be" if dry_run else "is now"
+        message = f"group {group} of topic {name} {verb} at version {altered.version}"
+        output.show_result(asdict(altered), message, as_json=as_json)
+        _warn_of_retention(name, changes)
+
+    return work()
+
+
+def _group_change(topic: str, group: str, changes: dict[str, Any]) -> dict[str, Any]:
+    """Return a change of settings in the form that a plan takes."""
+    return {"topic": topic, "group": group, "settings": QUEUE_GROUP_SETTINGS.format_assignments(changes)}
 
 
 def _warn_of_retention(name: str, changes: dict[str, Any]) -> None:
@@ -305,7 +349,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
 def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOption = False) -> Work:
     """Delete a queue group and its state, but keep the records. Asks for confirmation unless --yes is given."""
     if not yes:
-        confirm(f"Delete group '{group}' of topic '{name}', and the state of all its messages?")
+        question = f"Delete group '{group}' of topic '{name}', and the state of all its messages?"
+        confirm_deletion(target, question, delete_queue_group={"topic": name, "group": group})
 
     async def work() -> None:
         async with target.client() as client:
@@ -441,7 +486,8 @@ def drop(
     """
     dead_letters.check()
     if not (yes or dry_run):
-        confirm(f"Drop the matching dead letters of group '{group}' of topic '{name}'?")
+        question = f"Drop the matching dead letters of group '{group}' of topic '{name}'?"
+        confirm_deletion(target, question, drop=dead_letters.change(name, group, maximum))
 
     async def work() -> None:
         async with target.client() as client:
@@ -490,7 +536,8 @@ def purge(
     Asks for confirmation unless --yes is given.
     """
     if not yes:
-        confirm(f"Purge all undelivered messages of group '{group}' of topic '{name}'?")
+        question = f"Purge all undelivered messages of group '{group}' of topic '{name}'?"
+        confirm_deletion(target, question, purge={"topic": name, "group": group, "partitions": partition})
 
     async def work() -> None:
         async with target.client() as client:
@@ -527,8 +574,25 @@ def seek(
     """
     # Validate the position before prompting the user.
     parse_start_position(position, datetime.now(UTC), "the position")
+
+    async def count_skipped(client: Client) -> int:
+        wanted = parse_start_position(position, cluster_time(client))
+        if wanted == "earliest":
+            return 0
+        time = wanted if isinstance(wanted, datetime) else None
+        starts = {
+            offsets.partition: resolve_offset(offsets, wanted if isinstance(wanted, int) else None)
+            for offsets in await client.list_offsets(name, partition or None, appended_at=time)
+        }
+        _, partitions = await client.queues.describe_group(name, group)
+        return sum(
+            min(counts.backlog, max(0, starts.get(counts.partition, 0) - counts.lowest_unfinished))
+            for counts in partitions
+        )
+
     if not yes:
-        confirm(f"Reset group '{group}' of topic '{name}' to {position}?")
+        skipped = output.format_count(look_up(target, count_skipped), "unacknowledged message")
+        confirm(f"Reset group '{group}' of topic '{name}' to {position}, and skip up to {skipped}?")
 
     async def work() -> None:
         async with target.client() as client:

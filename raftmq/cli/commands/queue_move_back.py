@@ -25,8 +25,8 @@ async def move_back(
         bool,
         typer.Option(
             "--allow-duplicates",
-            help="Move the messages even if the original topic has other queue groups, which will then receive them a "
-            "second time.",
+            help="Move the messages even if the original topic has other queue groups or consumer groups, which will "
+            "then receive them a second time.",
         ),
     ] = False,
     dry_run: Annotated[

@@ -27,7 +27,8 @@ from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.commands.cluster_operations import ExecutionOptions, run_operation
 from raftmq.cli.commands.consume import json_line
-from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offset
+from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
@@ -132,7 +133,7 @@ async def create(
 @app.command()
 @client_command
 @with_topic_settings
-async def alter(
+def alter(
     target: Target,
     name: TopicArgument,
     partitions: Annotated[
@@ -159,11 +160,13 @@ async def alter(
     *,
     changes: dict[str, Any],
     as_json: JsonOption = False,
-) -> None:
+) -> Work:
     """Change a topic's settings or replication factor, or add partitions, while it is in use.
 
     Existing records stay in their partitions. After partitions are added, keys are spread over all of them, so a key's
     new records may go to a different partition than its old ones.
+
+    If the change deletes existing records, the command counts them and asks, unless --yes is given.
 
     A change of the replication factor is a cluster operation, which 'raftmq cluster operations' lists and cancels.
     In a terminal, the command asks before it removes replicas of an internal topic.
@@ -176,42 +179,48 @@ async def alter(
                 f"warning: with one replica, the records of {name} are lost if that disk fails or is damaged"
             )
         if not (yes or dry_run) and sys.stdin.isatty():
-            await _confirm_fewer_replicas(target, name, replicas)
-        await run_operation(
+            _confirm_fewer_replicas(target, name, replicas)
+        return run_operation(
             target,
             ExecutionOptions(dry_run, no_wait),
             as_json,
             lambda cluster: cluster.change_replication_factor(name, replicas, validate_only=dry_run),
         )
-        return
     if not changes and partitions is None:
         raise typer.BadParameter("name at least one setting, or partitions=NUMBER; 'raftmq topic settings' lists them")
-    async with target.client() as client:
-        before = await client.admin.describe_topic(name)
-        topic = await client.admin.alter_topic(
-            name, partitions=partitions, expected_version=if_version, validate_only=dry_run, **changes
-        )
-        if dry_run:
-            words = TOPIC_SETTINGS.format_assignments(changes)
-            await save_plan(client, alter_topic={"name": name, "partitions": partitions, "settings": words})
-    done = "would be" if dry_run else "altered"
-    output.show_result(asdict(topic), f"{done} {_format_topic(topic)}", as_json=as_json)
-    if len(topic.partitions) > len(before.partitions) and not as_json:
-        output.print_notice(
-            f"keys {'would be' if dry_run else 'are'} spread over {len(topic.partitions)} partitions from then on, "
-            f"not {len(before.partitions)}: a key's new records may go to another partition than its earlier ones"
-        )
+    change = {"name": name, "partitions": partitions, "settings": TOPIC_SETTINGS.format_assignments(changes)}
+    if changes and not (yes or dry_run):
+        confirm_if_removes(target, lambda client: client.plans.make(alter_topic=change))
+
+    async def work() -> None:
+        async with target.client() as client:
+            before = await client.admin.describe_topic(name)
+            topic = await client.admin.alter_topic(
+                name, partitions=partitions, expected_version=if_version, validate_only=dry_run, **changes
+            )
+            if dry_run:
+                await save_plan(client, alter_topic=change)
+        done = "would be" if dry_run else "altered"
+        output.show_result(asdict(topic), f"{done} {_format_topic(topic)}", as_json=as_json)
+        if len(topic.partitions) > len(before.partitions) and not as_json:
+            output.print_notice(
+                f"keys {'would be' if dry_run else 'are'} spread over {len(topic.partitions)} partitions from then on, "
+                f"not {len(before.partitions)}: a key's new records may go to another partition than its earlier ones"
+            )
+
+    return work()
 
 
-async def _confirm_fewer_replicas(target: Target, name: str, replicas: int) -> None:
+def _confirm_fewer_replicas(target: Target, name: str, replicas: int) -> None:
     """Ask for confirmation if the change removes replicas of an internal topic, on which all applications depend."""
     # Import lazily, because this loads the whole metadata package.
     from raftmq.core.metadata.topics import INTERNAL_TOPICS
 
     if name not in INTERNAL_TOPICS.values():
         return
-    async with target.client() as client:
-        plan = (await client.cluster.change_replication_factor(name, replicas, validate_only=True)).plan
+    plan = look_up(
+        target, lambda client: client.cluster.change_replication_factor(name, replicas, validate_only=True)
+    ).plan
     if plan is not None and any(not move.to_node_id for move in plan.moves):
         confirm(
             f"{name} is an internal topic, and all applications that use it will tolerate fewer failures. Lower its "
@@ -341,7 +350,7 @@ async def producers(
 def delete(target: Target, name: TopicArgument, yes: YesOption = False) -> Work:
     """Delete a topic and all its records. Asks for confirmation unless --yes is given."""
     if not yes:
-        confirm(f"Delete topic '{name}' and all its records?")
+        confirm_deletion(target, f"Delete topic '{name}' and all its records?", delete_topic=name)
 
     async def work() -> None:
         async with target.client() as client:
@@ -371,34 +380,30 @@ def delete_records(
     """Delete the oldest records of a topic. Asks for confirmation unless --yes is given."""
     if parse_start_position(before, datetime.now(UTC), "--before") == "earliest":
         raise typer.BadParameter("there are no records before the earliest one", param_hint="--before")
+
+    async def find_new_starts(client: Client) -> dict[PartitionOffsets, int]:
+        position = parse_start_position(before, cluster_time(client), "--before")
+        await check_offset_not_past_end(client, name, position, partition, "--before")
+        time = position if isinstance(position, datetime) else None
+        kept_from = position if isinstance(position, int) else None
+        bounds = await client.list_offsets(name, partition or None, appended_at=time)
+        return {offsets: resolve_offset(offsets, kept_from) for offsets in bounds}
+
+    # What arrives while the user decides was not counted, and stays.
+    wanted = look_up(target, find_new_starts)
     if not yes:
-        confirm(f"Delete the records of topic '{name}' before {before}?")
+        number = sum(max(0, start - offsets.log_start_offset) for offsets, start in wanted.items())
+        confirm(f"Delete {output.format_count(number, 'record')} of topic '{name}' before {before}?")
 
     async def work() -> None:
         async with target.client() as client:
-            position = parse_start_position(before, cluster_time(client), "--before")
-            await check_offset_not_past_end(client, name, position, partition, "--before")
-            time = position if isinstance(position, datetime) else None
-            bounds = await client.list_offsets(name, partition or None, appended_at=time)
-            kept_from = position if isinstance(position, int) else None
-            starts = await client.admin.delete_records(
-                name, {p.partition: _first_offset_to_keep(p, kept_from) for p in bounds}
-            )
-        rows = [(offsets.partition, offsets.log_start_offset, starts[offsets.partition]) for offsets in bounds]
+            starts = await client.admin.delete_records(name, {offsets.partition: at for offsets, at in wanted.items()})
+        rows = [(offsets.partition, offsets.log_start_offset, starts[offsets.partition]) for offsets in wanted]
         document = [dict(zip(("partition", "before", "after"), row, strict=True)) for row in rows]
         table = output.table("", ("#partition", "#began at", "#begins at"), rows)
         output.show_result(document, table, as_json=as_json)
 
     return work()
-
-
-def _first_offset_to_keep(bounds: PartitionOffsets, offset: int | None) -> int:
-    """Return the first offset to keep when deleting a partition's old records.
-
-    This is `offset` if it is given, or else the offset at the requested time, or else the high watermark.
-    """
-    wanted = bounds.offset_appended_at if offset is None else offset
-    return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
 
 
 PRODUCER_COLUMNS = (

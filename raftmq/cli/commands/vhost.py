@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from functools import partial
 from typing import Annotated
 
 import typer
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command
+from raftmq.cli.removal_prompts import confirm_if_counted
+from raftmq.client import Client
 from raftmq.client.virtual_hosts import VirtualHostDescription
 
 app = typer.Typer(help="Manage AMQP virtual hosts.", no_args_is_help=True)
@@ -64,14 +67,39 @@ async def list_virtual_hosts(target: Target, as_json: JsonOption = False) -> Non
 
 @app.command()
 @client_command
-async def delete(
+def delete(
     target: Target,
     name: NameArgument,
     force: Annotated[
         bool, typer.Option("--force", help="Also delete its durable queues, their messages, and its exchanges.")
     ] = False,
-) -> None:
-    """Delete a virtual host with its transient queues, policies and allow rules, and close its connections."""
-    async with target.client() as client:
-        await client.admin.delete_virtual_host(name, force=force)
-    output.print_text(output.make_printable(f"deleted virtual host {name}"))
+    yes: YesOption = False,
+) -> Work:
+    """Delete a virtual host with its transient queues, policies and allow rules, and close its connections.
+
+    If that deletes messages, the command counts them and asks, unless --yes is given.
+    """
+    if not yes:
+        confirm_if_counted(target, partial(_count_messages, name, force), f"Delete virtual host '{name}'?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.admin.delete_virtual_host(name, force=force)
+        output.print_text(output.make_printable(f"deleted virtual host {name}"))
+
+    return work()
+
+
+async def _count_messages(name: str, force: bool, client: Client) -> int:
+    """Count what the deletion of a virtual host deletes. That is nothing if the cluster will refuse it."""
+    # Import lazily, because this loads the whole metadata package.
+    from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
+
+    prefix = next((vhost.prefix for vhost in await client.admin.list_virtual_hosts() if vhost.name == name), "")
+    topics = [topic.name for topic in await client.admin.list_topics() if topic.name.startswith(prefix)]
+    if not prefix or (not force and any(topic != prefix + DELAYED_MESSAGES for topic in topics)):
+        return 0
+    partitions = [offsets for topic in topics for offsets in await client.list_offsets(topic)]
+    transient = (await client.queues.list_temporary()).queues
+    durable = sum(offsets.high_watermark - offsets.log_start_offset for offsets in partitions)
+    return durable + sum(queue.ready for queue in transient if queue.vhost == name)

@@ -106,6 +106,10 @@ class ConsumerGroup:
         is_owned = any(key.topic_id == topic_id for key in self.owners)
         return is_owned or any(name in member.topics for member in self.members.values())
 
+    def reads_topic(self, topic_id: int, name: str) -> bool:
+        """Whether the group uses the topic now, or has an offset in it at which it may resume."""
+        return self.uses_topic(topic_id, name) or any(key.topic_id == topic_id for key in self.offsets)
+
     # -- assignments ------------------------------------------------------------------------------------------------
 
     def assigned_partitions(self, member_id: str) -> tuple[TopicPartition, ...]:

@@ -478,7 +478,7 @@ class GroupService:
             return LeaderTarget(topic.partitions[request.coordinator].group, LIMIT_MS)
         parts = [
             SubRequest(
-                groups_pb2.ListConsumerGroupsRequest(coordinator=partition.partition),
+                groups_pb2.ListConsumerGroupsRequest(coordinator=partition.partition, topic=request.topic),
                 target=LeaderTarget(partition.group, LIMIT_MS),
             )
             for partition in topic.partitions
@@ -494,7 +494,10 @@ class GroupService:
             return response
         at = topic.partitions[request.coordinator].group
         machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        read = self._view.image.topics.get(request.topic)
         for name, group in sorted(machine.groups.items()):
+            if request.topic and not (read and group.reads_topic(read.topic_id, read.name)):
+                continue
             topics = sorted({topic for member in group.members.values() for topic in member.topics})
             response.groups.add(group=name, members=group.size, group_epoch=group.epoch, topics=topics)
         return response

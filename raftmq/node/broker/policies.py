@@ -47,7 +47,7 @@ class PolicyMethods:
     async def set_policy(
         self, request: admin_pb2.SetPolicyRequest, context: CallContext
     ) -> admin_pb2.SetPolicyResponse:
-        policy = _policy_from_request(request)
+        policy = policy_from_request(request)
         await self._commit_and_await_rollout(
             lambda image: policies.set_policy(image, policy, only_new=request.only_new), context
         )
@@ -83,11 +83,11 @@ class PolicyMethods:
         )
 
 
-def _policy_from_request(request: admin_pb2.SetPolicyRequest) -> PolicySet:
+def policy_from_request(request: admin_pb2.SetPolicyRequest) -> PolicySet:
     policy = from_message(PolicySet, request.policy)
     return replace(policy, vhost=VirtualHost(policy.vhost).name, apply_to=policy.apply_to or "all")
 
 
 def _route_set_policy(request: admin_pb2.SetPolicyRequest) -> LeaderTarget:
-    policies.validate_policy(_policy_from_request(request))
+    policies.validate_policy(policy_from_request(request))
     return LeaderTarget(CONTROLLER_GROUP, DECISION_LIMIT_MS)

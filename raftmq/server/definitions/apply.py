@@ -12,6 +12,7 @@ from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.common.settings_schema import Schema, Value
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.errors import AlreadyExists, RaftmqError
 from raftmq.server.definitions.resource_loader import (
     Identity,
@@ -24,7 +25,7 @@ from raftmq.server.definitions.resource_loader import (
     with_only_acls,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, plans_pb2, queue_pb2, rules_pb2
 
 Inventory = dict[Identity, Mapping[str, Value]]
 """The resources of a cluster, with their settings."""
@@ -93,6 +94,8 @@ async def apply_resources(
             result = Result(resource, first.state, f"{first.resource.title} must be created first", is_blocked=True)
         elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
+        elif result.state is ResourceState.MISSING and (refusal := await _refuse_deletion(call, resource, inventory)):
+            result = refusal
         elif result.state is ResourceState.MISSING and not dry_run:
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
@@ -118,6 +121,37 @@ def _without_deleted_parts(resource: Resource, inventory: Inventory, applied: Co
     if not new:
         return Result(resource, ResourceState.DELETED)
     return Result(resource if new == missing else with_only_acls(resource, new), ResourceState.MISSING)
+
+
+async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory) -> Result | None:
+    """Return the result of a missing resource whose creation may delete existing messages, or else None."""
+    kind, name, *rest = resource.identity
+    change = plans_pb2.MakePlanRequest()
+    if kind == "policy" and any(
+        other[0] == "topic" and VirtualHost(str(name)).contains(str(other[1])) for other in inventory
+    ):
+        change.set_policy.CopyFrom(resource.request(0))
+    elif kind == "group" and ("topic", name) in inventory and resource.settings.get("retention", "log") != "log":
+        settings = QUEUE_GROUP_SETTINGS.format_assignments(resource.settings)
+        change.create_queue_group.CopyFrom(
+            plans_pb2.QueueGroupChange(topic=str(name), group=str(rest[0]), settings=settings)
+        )
+    else:
+        return None
+    try:
+        plan = (await call(rpc_methods.MAKE_PLAN, change)).plan
+    except AlreadyExists:
+        return None
+    except RaftmqError as error:
+        return Result(resource, ResourceState.FAILED, f"cannot tell whether it deletes messages: {error}")
+    if plan.removed_records:
+        counted = " ".join(detail for detail in plan.details if "existing" in detail)
+        command = "policy set" if kind == "policy" else "queue create"
+        detail = f"it could delete messages, so create it with 'raftmq {command}'. {counted}"
+        return Result(resource, ResourceState.DIFFERENT, detail, is_blocked=True)
+    if plan.loses_data and not plan.HasField("removed_records"):
+        return Result(resource, ResourceState.FAILED, "the messages that it could delete cannot be counted")
+    return None
 
 
 async def _create_resource(call: Call, resource: Resource, cluster_version: int) -> Result:
@@ -152,7 +186,7 @@ async def _list_existing_resources(call: Call, resources: Sequence[Resource]) ->
     permissions."""
     kinds = {resource.identity[0] for resource in resources}
     if any(resource.conflict for resource in resources):
-        kinds |= {"user", "acls", "group"}
+        kinds |= {"user", "acls", "group", "topic"}
     inventory: Inventory = {}
     if kinds & {"vhost", "default queue type"}:
         for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
-from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
+from raftmq.v1 import groups_pb2, plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
 pytestmark = pytest.mark.extended
@@ -89,6 +89,20 @@ def test_moving_dead_letters_back_to_a_topic_with_other_queue_groups_requires_al
     assert "Warning: other queue groups of orders" in warned.summary
     assert warned.command == "raftmq queue move-back dead workers --allow-duplicates"
     assert apply(warned) == "Moved 3 messages back."
+
+
+def test_moving_dead_letters_back_to_a_topic_with_consumer_groups_requires_allow_duplicates(queues: Queues) -> None:
+    def commit(topic: str) -> None:
+        offsets = [{"topic": topic, "partition": 0, "offset": 1}]
+        queues.call("Groups/CommitOffsets", groups_pb2.CommitOffsetsRequest(group=f"of {topic}", offsets=offsets))
+
+    queues.do(queues.lead, queues.at(queues.lead).ensure_groups_topic(5_000))
+    commit("dead")
+    assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
+    commit("orders")
+    with pytest.raises(PreconditionFailed, match="consumer groups of orders would receive"):
+        queues.ask("MoveBack", "dead")
+    assert queues.ask("MoveBack", "dead", allow_duplicates=True).moved == 2
 
 
 def test_moving_dead_letters_back_fails_for_an_ordinary_queue_or_if_the_source_kept_the_originals(

@@ -20,7 +20,7 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.definitions.apply import Call, apply_resources
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
-from raftmq.v1 import admin_pb2, rules_pb2
+from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
@@ -59,6 +59,16 @@ def test_rabbitmq_import_reports_a_conflict_for_a_policy_matching_an_existing_gr
     on_leader(cluster, call(rpc_methods.CREATE_TOPIC, topic))
     policies = [policy("jobs", "^jobs", {"message-ttl": 5}, priority=1), policy("all", "", {"message-ttl": 5})]
     assert states(cluster, tmp_path, {"policies": policies}, call, dry_run=True) == ["missing", "different"]
+
+
+def test_policy_that_would_delete_messages_of_an_existing_amqp_queue_is_not_created(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
+    call = broker(cluster)
+    states(cluster, tmp_path, {"queues": [queue("full"), queue("empty")]}, call)
+    on_leader(cluster, call(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(topic="full", records=[{"value": b"1"}])))
+    policies = [policy("b", "^full$", {"message-ttl": 5}), policy("a", "^empty$", {"message-ttl": 5}, priority=1)]
+    assert states(cluster, tmp_path, {"policies": policies}, call) == ["created", "different"]
 
 
 def test_rabbitmq_policy_import_fails_if_a_higher_priority_policy_could_not_be_created(

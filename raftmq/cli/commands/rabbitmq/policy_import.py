@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection
+from dataclasses import asdict
+from typing import Any
 
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import local_name
@@ -16,13 +18,31 @@ from raftmq.server.definitions.rabbitmq.import_plan import Plan
 ONLY_IMPORTED = "they apply only to the imported queues and exchanges, and not to those declared later"
 
 
+async def deletes_messages(client: Client, **change: Any) -> bool:
+    """Return whether a change may delete existing messages. `change` is as for ``Plans.make``."""
+    try:
+        plan = await client.plans.make(**change)
+    except InvalidArgument as error:
+        if error.field != "change":
+            raise
+        return True  # the node runs an earlier release, which cannot tell
+    return plan.loses_data and plan.removed_records != 0
+
+
 async def import_policies(
-    client: Client, plan: Plan, other_queues: Collection[str], made: Counter[str], present: Counter[str], dry_run: bool
+    client: Client,
+    plan: Plan,
+    topics: Collection[str],
+    other_queues: Collection[str],
+    made: Counter[str],
+    present: Counter[str],
+    dry_run: bool,
 ) -> None:
     """Create the policies that the cluster does not have yet. An existing policy is never replaced.
 
     If they cannot be stored, the plan keeps their effects as the settings of its queues and exchanges, and says so.
-    `other_queues` are the topics that SQS or gRPC clients consume as queues: an import must not limit those.
+    An import must delete no message of the existing `topics`, and must not limit `other_queues`, which are those that
+    SQS or gRPC clients consume as queues.
     """
     if not plan.policies:
         return
@@ -41,6 +61,11 @@ async def import_policies(
                 raise PreconditionFailed(
                     f"the imported policies would also change {key}, a queue of SQS or gRPC clients; "
                     "to change it anyway, use 'raftmq policy set'"
+                )
+        for policy in new if any(map(plan.vhost.contains, topics)) else ():
+            if await deletes_messages(client, set_policy={"policy": asdict(policy)}):
+                raise PreconditionFailed(
+                    f"policy {policy.name} could delete existing messages; to set it anyway, use 'raftmq policy set'"
                 )
         for policy in () if dry_run else new:
             await client.policies.set(

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
-from raftmq.cli.commands.rabbitmq.policy_import import import_policies
+from raftmq.cli.commands.rabbitmq.policy_import import deletes_messages, import_policies
 from raftmq.cli.commands.rabbitmq.vhost_selection import default_queue_types
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
@@ -45,7 +45,7 @@ from raftmq.protocols.amqp.declarations import (
 )
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.rabbitmq.import_plan import LOOSE, Exchange, Plan, Queue, Remarks
-from raftmq.settings import QueueSettings
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings
 
 AT_ONCE = 64
 """The number of concurrent changes. The controller writes them in one batch."""
@@ -118,8 +118,9 @@ class _TopologyImporter:
         await self._set_default_queue_type()
         made = self._outcome.made
         existing = self._outcome.present
+        before = self._existing_topology
         await import_policies(
-            self._client, self._plan, self._existing_topology.other_queues, made, existing, self._dry_run
+            self._client, self._plan, before.topics, before.other_queues, made, existing, self._dry_run
         )
         existing_exchanges = self._existing_topology.exchanges
         present = {key: existing_exchanges[key] for key in self._plan.exchanges if key in existing_exchanges}
@@ -187,7 +188,7 @@ class _TopologyImporter:
             elif self._is_equivalent(
                 "queues", key, parse_stored_declaration(topic.amqp_settings) or Declaration(key), queue.declared
             ):
-                lacking = self._policy_changes(topic, groups.get(key), queue)
+                lacking = await self._policy_changes(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking
         outcome.made["queues"] += len(new)
@@ -214,7 +215,9 @@ class _TopologyImporter:
                     raise
                 topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
-    def _policy_changes(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
+    async def _policy_changes(
+        self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue
+    ) -> list[Change]:
         """Return the API calls that update an existing queue's settings to match the imported RabbitMQ policies."""
         if queue.governed == queue.declared:
             return []
@@ -223,7 +226,9 @@ class _TopologyImporter:
             if not (declared := parse_stored_declaration(topic.amqp_settings)) or declared.is_adopted:
                 return []
             is_same = all(getattr(topic, name) == limit for name, limit in limits.items())
-            return [] if is_same else [partial(self._client.admin.alter_topic, topic.name, **limits)]
+            if is_same or await self._would_delete_messages(topic.name, limits, {}):
+                return []
+            return [partial(self._client.admin.alter_topic, topic.name, **limits)]
         if settings is None or not topic.amqp_settings:  # a policy could remove other clients' messages
             self._plan.left_out.add(
                 "policies",
@@ -232,12 +237,27 @@ class _TopologyImporter:
             )
             return []
         changes: list[Change] = []
-        wanted: dict[str, Any] = queue.policy_overrides
-        if replace(settings, **wanted) != settings:
-            changes.append(partial(self._client.queues.alter_group, topic.name, GROUP, **wanted))
+        of_group: dict[str, Any] = {}
+        of_topic: dict[str, Any] = {}
+        if replace(settings, **queue.policy_overrides) != settings:
+            of_group = queue.policy_overrides
+            changes.append(partial(self._client.queues.alter_group, topic.name, GROUP, **of_group))
         if queue.unused_ms not in (topic.unused_ms, queue.declared.arguments.get("x-expires", 0)):
-            changes.append(partial(self._client.admin.alter_topic, topic.name, unused_ms=queue.unused_ms))
-        return changes
+            of_topic = {"unused_ms": queue.unused_ms}
+            changes.append(partial(self._client.admin.alter_topic, topic.name, **of_topic))
+        return [] if await self._would_delete_messages(topic.name, of_topic, of_group) else changes
+
+    async def _would_delete_messages(self, name: str, of_topic: dict[str, Any], of_group: dict[str, Any]) -> bool:
+        """Return whether these settings may delete existing messages of a queue, and if so report them as skipped."""
+        topic = {"name": name, "settings": TOPIC_SETTINGS.format_assignments(of_topic)}
+        group = {"topic": name, "group": GROUP, "settings": QUEUE_GROUP_SETTINGS.format_assignments(of_group)}
+        if (of_topic and await deletes_messages(self._client, alter_topic=topic)) or (
+            of_group and await deletes_messages(self._client, alter_queue_group=group)
+        ):
+            why = "they could delete existing messages: set them with 'raftmq policy set'"
+            self._plan.left_out.add("policies", why, f"for {name}")
+            return True
+        return False
 
     async def _import_exchanges(self, present: dict[str, ExchangeDescription]) -> None:
         changes: dict[str, Change] = {}

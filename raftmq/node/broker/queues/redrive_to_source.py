@@ -13,7 +13,7 @@ here.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from raftmq.common import rpc_methods
@@ -22,6 +22,7 @@ from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
 from raftmq.core.metadata.cross_protocol_queues import AMQP, other_queue_groups
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.header_signatures import AMQP_SEAL, DEAD_LETTER_SEAL
 from raftmq.core.records.headers import (
@@ -41,6 +42,7 @@ from raftmq.node.broker.protocol_queue_names import declared_name
 from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
+from raftmq.v1.groups_pb2 import ListConsumerGroupsRequest, ListConsumerGroupsResponse
 
 WORK_MS = 20_000
 """A call starts no further batch after this time."""
@@ -54,6 +56,8 @@ _ADDED_HEADERS = (DEAD_LETTER_PREFIX, KAFKA_DEAD_LETTER_PREFIX)
 _SOURCE_TOPIC = DEAD_LETTER_PREFIX + "topic"
 _SOURCE_PARTITION = DEAD_LETTER_PREFIX + "partition"
 _ORIGIN_HEADERS = frozenset((_SOURCE_TOPIC, _SOURCE_PARTITION, LAST_DEATH_QUEUE, DEATH_VALID_IN))
+
+ListGroups = Callable[[ListConsumerGroupsRequest], Awaitable[ListConsumerGroupsResponse]]
 
 
 def source_queues_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]:
@@ -73,23 +77,28 @@ def source_queues_of(image: MetadataImage, topic: str) -> list[DeadLetterSource]
     return origins
 
 
-def check_duplicate_delivery(
-    image: MetadataImage, origins: Iterable[DeadLetterSource], sees: Sees, *, allow: bool
+async def check_duplicate_delivery(
+    image: MetadataImage, origins: Iterable[DeadLetterSource], list_groups: ListGroups, sees: Sees, *, allow: bool
 ) -> str:
-    """Return a warning if other queue groups would get the moved messages again, or else an empty string.
-
-    Unless `allow` is set, raise it as PreconditionFailed.
+    """Return a warning if other queue groups or consumer groups would get the moved messages again, or else an empty
+    string. Unless `allow` is set, raise it as PreconditionFailed. Also raises the errors of `list_groups`.
     """
-    shared = [origin.topic for origin in origins if other_queue_groups(image, origin.topic, origin.group.name)]
-    if not shared:
-        return ""
-    names = (declared_name(topic) or topic.name for topic in shared if sees(Resource.TOPIC, topic.name))
-    warning = f"other queue groups of {next(names, 'a destination')} would receive its messages a second time"
-    if not allow:
-        raise PreconditionFailed(
-            f"{warning}: set allow_duplicates (--allow-duplicates) to accept that", field="allow_duplicates"
-        )
-    return warning
+    for origin in origins:
+        topic = origin.topic
+        if other_queue_groups(image, topic, origin.group.name):
+            readers = "other queue groups"
+        elif GROUPS_TOPIC in image.topics and (await list_groups(ListConsumerGroupsRequest(topic=topic.name))).groups:
+            readers = "consumer groups"
+        else:
+            continue
+        name = (declared_name(topic) or topic.name) if sees(Resource.TOPIC, topic.name) else "a destination"
+        warning = f"{readers} of {name} would receive its messages a second time"
+        if not allow:
+            raise PreconditionFailed(
+                f"{warning}: set allow_duplicates (--allow-duplicates) to accept that", field="allow_duplicates"
+            )
+        return warning
+    return ""
 
 
 class MoveBackMethod:
@@ -106,6 +115,16 @@ class MoveBackMethod:
         self._groups.group(request.topic, request.group)
 
     async def move_back(self, request: queue_pb2.MoveBackRequest, context: CallContext) -> queue_pb2.MoveBackResponse:
+        if not request.allow_duplicates:
+            image = self._view.image
+            as_node = CallContext(context.deadline, NODE)
+            await check_duplicate_delivery(
+                image,
+                source_queues_of(image, request.topic),
+                lambda asked: self._dispatcher.call(rpc_methods.LIST_CONSUMER_GROUPS, asked, as_node),
+                self._dispatcher.visibility_filter(context.caller),
+                allow=False,
+            )
         move = _RedriveProgress(self._view, self._dispatcher, request, CallContext(context.deadline, context.caller))
         try:
             group = self._groups.group(request.topic, request.group)
@@ -133,9 +152,6 @@ class _RedriveProgress:
         self._context = context
         image = view.image
         origins = source_queues_of(image, request.topic)
-        check_duplicate_delivery(
-            image, origins, dispatcher.visibility_filter(context.caller), allow=request.allow_duplicates
-        )
         self._header_signer = image.users.seals
         self._origins_by_topic_name = {origin.topic.name: origin.topic for origin in origins}
         self._origins_by_queue_name = {

@@ -13,10 +13,13 @@ from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
 from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT
 from raftmq.common.settings_schema import Schema, Value
+from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PlanOutdated, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
+
+FIGURE_MS = 5_000
 
 
 class PlanContext:
@@ -60,6 +63,16 @@ class PlanContext:
         """
         return await self._calls.call(method, request, CallContext(self._context.deadline, NODE))
 
+    async def read_briefly(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Like ``read_as_node``, for a figure without which the plan can still be made."""
+        limit_ms = min(FIGURE_MS, self._context.remaining_ms // 2)
+        return await self._calls.call(method, request, CallContext.for_new_call(limit_ms, NODE))
+
+    async def current_image(self) -> MetadataImage:
+        """Return the metadata with all changes so far, or the node's own copy if the controller does not respond."""
+        await self.view.controller.catch_up(min(FIGURE_MS, self._context.remaining_ms // 2))
+        return self.view.image
+
     async def validate(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Dry-run an API call, by setting ``validate_only`` in `request` for the duration of the call."""
         flagged: Any = request
@@ -101,6 +114,7 @@ class Draft:
     loses_data: bool = False
     guard: Callable[[PlanContext], Awaitable[None]] | None = None
     """A check that raises PlanOutdated if the plan's description is no longer true."""
+    removed_records: int | None = None
 
 
 def outdated_error(why: str) -> PlanOutdated:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,13 +11,14 @@ from typing import Any
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
+from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.health.assessment import count, format_numbers
 from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
 from raftmq.node.broker.queues.redrive_to_source import check_duplicate_delivery, source_queues_of
 from raftmq.node.monitoring.dead_letters import CHOSEN_MAX
+from raftmq.node.monitoring.plans import removals
 from raftmq.node.monitoring.plans.plan_builder import (
     Draft,
     PlanContext,
@@ -45,16 +47,17 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     if await look(planning) is not None:
         raise AlreadyExists(f"topic {change.topic} already has a queue group {change.group}", field="group")
     begin = "at the first record" if settings.start == "earliest" else "with new records"
-    losses = _loss_warnings(QueueSettings(), settings)
+    removed = await removals.of_queue_group(planning, change.topic, change.group, None, settings)
     return Draft(
         f"Queue group {change.group} will be created on topic {change.topic}, starting {begin}.",
         rpc_methods.SET_GROUP,
         [request],
         f"Created queue group {change.group}.",
         _set_cli_command(change, values),
-        [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses],
-        bool(losses),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values), *removed.warnings],
+        bool(removed.warnings),
         unchanged_check(look, None, "the group has been created in the meantime"),
+        removed.records,
     )
 
 
@@ -64,6 +67,7 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     await planning.authorize(rpc_methods.SET_GROUP, request)
     if not values:
         raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
+    await planning.current_image()  # the group may have been changed through another node a moment ago
     group = _require_queue_group(planning, change.topic, change.group)
     after = replace(group.own_settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
@@ -78,35 +82,18 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     elif values == {"paused": False}:
         summary = f"Delivery to {label} will resume."
         outcome = f"Resumed {label}."
-    losses = _loss_warnings(group.own_settings, after)
+    removed = await removals.of_queue_group(planning, change.topic, group.name, group.own_settings, after)
     return Draft(
         summary,
         rpc_methods.SET_GROUP,
         [request],
         outcome,
         _set_cli_command(change, values),
-        [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses],
-        bool(losses),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *removed.warnings],
+        bool(removed.warnings),
         _group_unchanged_check(change.topic, group),
+        removed.records,
     )
-
-
-def _loss_warnings(before: QueueSettings, after: QueueSettings) -> list[str]:
-    losses = []
-    if after.retention not in ("log", before.retention):
-        losses.append("Acknowledged records will be deleted from the topic.")
-    if after.at_end == "drop" != before.at_end:
-        losses.append("Messages that fail too often will be dropped instead of dead-lettered.")
-    is_new = (after.message_ttl_ms, after.at_expiry) != (before.message_ttl_ms, before.at_expiry)
-    if is_new and after.message_ttl_ms and after.at_expiry == "drop":
-        losses.append("Messages older than message_ttl_ms will be dropped, including existing ones.")
-    if _drops_on_overflow(after) and after.depth != before.depth:
-        losses.append("Messages beyond the depth limit will be dropped.")
-    return losses
-
-
-def _drops_on_overflow(settings: QueueSettings) -> bool:
-    return settings.at_overflow == "drop" and bool(settings.depth) and not settings.depth.holds_back
 
 
 def _set_cli_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
@@ -117,13 +104,22 @@ async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueS
     request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
     await planning.authorize(rpc_methods.DELETE_GROUP, request)
     group = _require_queue_group(planning, queue.topic, queue.group)
+    details = [
+        "The records stay in the topic. Workers that keep running recreate the group, with the default settings."
+    ]
+    with suppress(RaftmqError):  # a group can be deleted while its partitions are unavailable
+        asked = queue_pb2.DescribeGroupRequest(topic=queue.topic, group=queue.group)
+        parts = (await planning.read_briefly(rpc_methods.DESCRIBE_GROUP, asked)).partitions
+        unfinished = sum(part.ready + part.waiting + part.leased + part.delayed + part.unseen for part in parts)
+        parked = sum(part.parked for part in parts)
+        details.append(f"It has {count(unfinished, 'unacknowledged message')} and {count(parked, 'dead letter')}.")
     return Draft(
         f"Queue group {group.name} will be deleted, with its delivery state and its dead letters.",
         rpc_methods.DELETE_GROUP,
         [request],
         f"Deleted queue group {group.name}.",
         command("queue delete", queue.topic, queue.group),
-        ["The records stay in the topic. Workers that keep running recreate the group, with the default settings."],
+        details,
         loses_data=True,
         guard=_group_unchanged_check(queue.topic, group),
     )
@@ -236,7 +232,13 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     group = _require_queue_group(planning, request.topic, request.group)
     image = planning.view.image
     origins = source_queues_of(image, request.topic)
-    warning = check_duplicate_delivery(image, origins, planning.visibility_filter, allow=request.allow_duplicates)
+    warning = await check_duplicate_delivery(
+        image,
+        origins,
+        partial(planning.read_as_node, rpc_methods.LIST_CONSUMER_GROUPS),
+        planning.visibility_filter,
+        allow=request.allow_duplicates,
+    )
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them
     by_name = {origin.topic.name: origin.topic for origin in origins}
     topics = [topic for name, topic in by_name.items() if planning.visibility_filter(Resource.TOPIC, name)]
@@ -248,7 +250,9 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     details = [f"Possible destination: {declared_name(topic) or topic.name}" for topic in topics[:DESTINATIONS_SHOWN]]
     details.append("They are appended as new messages, so every group that reads a destination receives them.")
     drops = any(
-        _drops_on_overflow(other.settings) for topic in topics for other in image.queue_groups_of(topic.topic_id)
+        removals.drops_on_overflow(other.settings)
+        for topic in topics
+        for other in image.queue_groups_of(topic.topic_id)
     )
     details += ["A destination has a length limit, and drops messages that exceed it."] * drops
 

@@ -28,7 +28,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, NodeTarget, unary
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.monitoring.plans import exchanges, groups, nodes, queues, topics
+from raftmq.node.monitoring.plans import exchanges, groups, nodes, policies, queues, topics
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated_error
 from raftmq.v1 import plans_pb2
 
@@ -47,6 +47,7 @@ MAKERS: Mapping[str, Callable[[PlanContext, Any], Awaitable[Draft]]] = {
         queues.create_queue_group, queues.alter_queue_group, queues.delete_queue_group, queues.close_breaker,
         queues.purge, queues.redrive, queues.drop, queues.move_back,
         groups.reset_offsets, groups.delete_consumer_group, groups.abort_transaction,
+        policies.set_policy, policies.delete_policy,
         exchanges.declare_exchange, exchanges.delete_exchange, exchanges.bind, exchanges.unbind,
         nodes.drain_node, nodes.add_node, nodes.move_replica, nodes.transfer_leader, nodes.balance,
         nodes.change_replication_factor, nodes.cancel_operation,
@@ -99,6 +100,7 @@ class PlanService:
             summary=draft.summary,
             details=draft.details,
             loses_data=draft.loses_data,
+            removed_records=draft.removed_records,
             command=draft.command,
             expires_in=duration_from_ms(1000 * KEPT_S),
         )

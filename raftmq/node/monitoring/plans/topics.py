@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -10,6 +9,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import InvalidArgument
 from raftmq.health.assessment import count
+from raftmq.node.monitoring.plans import removals
 from raftmq.node.monitoring.plans.plan_builder import (
     Draft,
     PlanContext,
@@ -58,7 +58,7 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
     before = TopicSettings(**TOPIC_SETTINGS.explicit_values(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
     await planning.validate(rpc_methods.ALTER_TOPIC, request)
-    losses = list(_loss_warnings(before, replace(before, **values)))
+    removed = await removals.of_topic(planning, topic.name, before, replace(before, **values))
     lines = setting_lines(TOPIC_SETTINGS, values, before)
     if change.partitions > len(topic.partitions):
         lines.append(
@@ -75,26 +75,11 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         command(
             "topic alter", change.name, *TOPIC_SETTINGS.format_assignments(values), partitions=change.partitions or None
         ),
-        [*lines, *losses],
-        bool(losses),
+        [*lines, *removed.warnings],
+        bool(removed.warnings),
         _topic_unchanged_check(topic),
+        removed.records,
     )
-
-
-def _loss_warnings(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
-    def is_narrower(name: str) -> bool:
-        was = getattr(before, name) * before.deletes
-        now = getattr(after, name) * after.deletes
-        return bool(now) and (not was or now < was)
-
-    if is_narrower("retention_ms") or is_narrower("retention_bytes"):
-        yield "Older records will be deleted permanently."
-    if after.compacts and not before.compacts:
-        yield "Log compaction will permanently delete all but the latest record of each key."
-    if after.unused_ms not in (0, before.unused_ms):
-        yield "The topic and its records will be deleted once it has had no consumers for unused_ms."
-    if after.depth and not after.depth.holds_back and after.depth != before.depth:
-        yield "Records beyond the depth limit will be dropped."
 
 
 async def delete_topic(planning: PlanContext, name: str) -> Draft:
