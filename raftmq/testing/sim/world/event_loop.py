@@ -8,7 +8,7 @@ deterministic: callbacks run in the order in which they became ready, and timers
 from __future__ import annotations
 
 import asyncio
-from asyncio import _get_running_loop, _set_running_loop
+from asyncio import _enter_task, _get_running_loop, _leave_task, _set_running_loop
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -52,12 +52,19 @@ def simulated_loops() -> Iterator[None]:
 
     Each loop installs itself as the running loop, and the original is restored on exit. This happens once for thousands
     of turns, because asyncio asks the kernel for the process id whenever the running loop changes.
+
+    A thread has only one current task, so a task that runs the simulation is not the current one meanwhile.
     """
     before = _get_running_loop()
+    caller = asyncio.current_task(before) if before else None
+    if caller:
+        _leave_task(caller.get_loop(), caller)
     try:
         yield
     finally:
         _set_running_loop(before)
+        if caller:
+            _enter_task(caller.get_loop(), caller)
 
 
 class _NumberedTask(asyncio.Task[T]):
