@@ -42,8 +42,10 @@ def confirm_deletion(target: Target, question: str, **change: Any) -> None:
     _ask(look_up(target, describe), question)
 
 
-def confirm_if_counted(target: Target, count: Callable[[Client], Awaitable[int]], question: str) -> None:
-    """Ask unless `count` finds no message that the command would delete."""
+def confirm_if_counted(
+    target: Target, count: Callable[[Client], Awaitable[int]], question: str, *, always: bool = False
+) -> None:
+    """Show how many messages the command would delete, and ask. If `count` finds none, ask only if `always` is set."""
 
     async def describe(client: Client) -> list[str]:
         try:
@@ -52,7 +54,7 @@ def confirm_if_counted(target: Target, count: Callable[[Client], Awaitable[int]]
             return [f"The messages cannot be counted: {error.message}."]
         return [f"This deletes up to {output.format_count(number, 'message')}."] if number else []
 
-    if lines := look_up(target, describe):
+    if (lines := look_up(target, describe)) or always:
         _ask(lines, output.make_printable(question))
 
 

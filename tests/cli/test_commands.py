@@ -148,7 +148,7 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
         (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms must be at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
-        (("group", "delete", "billing"), "--yes skips the confirmation"),
+        (("transaction", "abort", "billing"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),
         (("consume", "orders", "--from-beginning"), "'--from earliest' reads from the first record on"),
         (("produce", "-m", "hello"), "echo hello | raftmq produce TOPIC"),

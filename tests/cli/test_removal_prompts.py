@@ -128,3 +128,18 @@ async def test_definitions_file_does_not_create_a_queue_group_that_would_delete_
     result = await run(f"definitions apply {file} --json")
     assert [row["state"] for row in result.document] == ["unchanged", "different", "created"]
     assert "up to 4 existing messages" in result.document[1]["detail"]
+
+
+async def test_group_commands_count_the_records_that_only_the_group_still_keeps(run: Command) -> None:
+    assert (await run("group reset audit --topic jobs --to 0")).code == ExitCode.OK
+    assert (await run("group reset audit --topic jobs --shift 1")).code == ExitCode.OK, "the records stay in the topic"
+    assert (await run("queue set jobs workers retention=all_groups")).code == ExitCode.OK
+    for line, count in {
+        "group reset audit --topic jobs --to latest": "up to 3 messages",
+        "group reset audit --topic jobs --shift 2": "up to 2 messages",
+        "group delete audit": "up to 3 messages",
+    }.items():
+        result = await run(line)
+        assert (result.code, count in result.err) == (ExitCode.USAGE, True), line
+    assert (await run("group reset audit --topic jobs --to earliest")).code == ExitCode.OK
+    assert (await run("group reset audit --topic jobs --to latest --yes")).code == ExitCode.OK

@@ -256,6 +256,20 @@ async def test_rabbitmq_move_leaves_messages_it_cannot_store_in_the_source_queue
         assert (await client.drain("new@here"), await client.drain("old")) == ([b"first"], [large, b"last"])
 
 
+async def test_rabbitmq_move_asks_before_the_destinations_length_limit_drops_messages(
+    cluster: LocalCluster, command: Command
+) -> None:
+    async with connected(cluster) as client:
+        await client.declare("old")
+        await client.declare("new@here", x_max_length=3)
+        await client.publish("old", b"1", b"2")
+        assert (await command(*old_to_new(cluster))).code == OK
+        await client.publish("old", b"3", b"4", b"5")
+        asked = await command(*old_to_new(cluster))
+        assert (asked.code, "up to 2 messages" in asked.err, await client.count("old")) == (USAGE, True, 3)
+        assert (await command(*old_to_new(cluster), "--yes")).out == "moved 3 messages\n"
+
+
 async def test_rabbitmq_move_explains_an_unusable_source_without_showing_the_password(
     cluster: LocalCluster, command: Command, closed_address: str
 ) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Annotated
@@ -11,12 +13,14 @@ import typer
 from rich.console import RenderableType
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
+from raftmq.cli.command_runner import JsonOption, PartitionsOption, Target, Work, YesOption, client_command
 from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position
+from raftmq.cli.removal_prompts import confirm_if_counted
 from raftmq.cli.time_options import format_timestamp
+from raftmq.client import Client
 from raftmq.client.groups import GroupDescription, GroupSummary
-from raftmq.errors import InvalidArgument
+from raftmq.errors import InvalidArgument, UnknownGroup, UnknownTopic
 
 app = typer.Typer(help="Manage consumer groups and their offsets.", no_args_is_help=True)
 
@@ -141,7 +145,7 @@ def _parse_position(text: str) -> tuple[tuple[str, int], int]:
 
 @app.command()
 @client_command
-async def reset(
+def reset(
     target: Target,
     group: GroupArgument,
     topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="The topic whose offsets are reset.")],
@@ -165,37 +169,64 @@ async def reset(
         ),
     ] = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the new offsets without changing them.")] = False,
+    yes: YesOption = False,
     as_json: JsonOption = False,
-) -> None:
+) -> Work:
     """Reset the committed offsets of a consumer group that has no members. Offsets are clamped to each partition's
     range.
+
+    A topic with a queue of retention=all_groups deletes the records that the group skips. The command then counts them
+    and asks, unless --yes is given.
     """
     if bool(to) == (shift is not None):
         raise typer.BadParameter("give either --to or --shift", param_hint="--to")
     if to:
         parse_start_position(to, datetime.now(UTC), "--to")  # validate the position before contacting the cluster
-    async with target.client() as client:
+
+    async def count_deleted(client: Client) -> int:
+        if not await _keeps_only_unread_records(client, topic):
+            return 0
         position = parse_start_position(to, cluster_time(client)) if to else None
-        await check_offset_not_past_end(client, topic, position, partition, "--to")
-        offsets = await client.groups.reset(
-            group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
+        resets = await client.groups.reset(
+            group, topic, position, shift=shift, partitions=partition or (), dry_run=True
         )
-        if dry_run:
-            chosen = {"topic": topic, "partitions": partition}
-            await save_plan(
-                client,
-                reset_offsets={
-                    "group": group,
-                    "topic": chosen,
-                    "metadata": metadata,
-                    **_reset_target_field(position, shift),
-                },
+        return sum(max(0, reset.after - reset.before) for reset in resets if reset.before is not None)
+
+    if not (yes or dry_run):
+        confirm_if_counted(target, count_deleted, f"Let group '{group}' skip them?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            position = parse_start_position(to, cluster_time(client)) if to else None
+            await check_offset_not_past_end(client, topic, position, partition, "--to")
+            offsets = await client.groups.reset(
+                group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
             )
-    rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
-    table = output.table("", ("partition", "#before", "#after"), rows)
-    output.show_result([asdict(change) for change in offsets], table, as_json=as_json)
-    if dry_run and not as_json:
-        output.print_notice("nothing was changed")
+            if dry_run:
+                chosen = {"topic": topic, "partitions": partition}
+                await save_plan(
+                    client,
+                    reset_offsets={
+                        "group": group,
+                        "topic": chosen,
+                        "metadata": metadata,
+                        **_reset_target_field(position, shift),
+                    },
+                )
+        rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
+        table = output.table("", ("partition", "#before", "#after"), rows)
+        output.show_result([asdict(change) for change in offsets], table, as_json=as_json)
+        if dry_run and not as_json:
+            output.print_notice("nothing was changed")
+
+    return work()
+
+
+async def _keeps_only_unread_records(client: Client, topic: str) -> bool:
+    """Return whether the topic deletes the records that all groups have passed. A missing topic does not."""
+    with suppress(UnknownTopic):
+        return any(queue.settings.retention == "all_groups" for queue in await client.queues.list_groups(topic))
+    return False
 
 
 def _reset_target_field(position: object, shift: int | None) -> dict[str, object]:
@@ -229,9 +260,22 @@ def delete(
     """
     if partition and not topic:
         raise typer.BadParameter("needs --topic", param_hint="--partition")
+
+    async def count_deleted(client: Client) -> int:
+        try:
+            described = await client.groups.describe(group)
+        except UnknownGroup:
+            return 0
+        unread = Counter[str]()
+        for part in described.partitions:
+            if topic in ("", part.topic) and (not partition or part.partition in partition):
+                unread[part.topic] += part.lag or 0
+        return sum([lag for name, lag in unread.items() if await _keeps_only_unread_records(client, name)])
+
     if not yes:
         where = f" in topic '{topic}'" if topic else ""
-        confirm(f"Delete the committed offsets of group '{group}'{where}?")
+        question = f"Delete the committed offsets of group '{group}'{where}?"
+        confirm_if_counted(target, count_deleted, question, always=True)
 
     async def work() -> None:
         async with target.client() as client:

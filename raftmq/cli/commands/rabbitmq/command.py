@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
@@ -13,13 +13,15 @@ import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, client_command
+from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, Work, YesOption, client_command
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
 from raftmq.cli.commands.rabbitmq.message_transfer import QueueTransfer
 from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, import_topology
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import build_read_options
+from raftmq.cli.removal_prompts import confirm_if_counted
+from raftmq.client import Client
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.errors import UnknownTopic
 from raftmq.protocols.amqp.declarations import parse_stored_declaration
@@ -151,7 +153,7 @@ def _remarks_to_json(remarks: Remarks) -> list[dict[str, object]]:
 
 @app.command()
 @client_command
-async def move(
+def move(
     target: Target,
     queue: Annotated[
         str, typer.Argument(metavar="QUEUE", help="The name of the queue in RabbitMQ.", show_default=False)
@@ -180,12 +182,15 @@ async def move(
             help="The CA certificate that verifies the source broker, for amqps:// URLs.",
         ),
     ] = None,
+    yes: YesOption = False,
     as_json: JsonOption = False,
-) -> None:
+) -> Work:
     """Move a queue's messages from RabbitMQ to raftmq, preserving their order and properties.
 
     Each message is acknowledged in RabbitMQ only after raftmq has stored it. Run the command again to resume after any
     interruption. Ctrl-C leaves no message in both brokers, but a crash may.
+
+    If the destination's length limit may drop messages, the command counts them and asks, unless --yes is given.
     """
     try:
         address = amqp_consumer.AmqpUrl.parse(url)
@@ -193,29 +198,67 @@ async def move(
         raise typer.BadParameter(str(error), param_hint="--from") from None
     if ca is not None and not address.is_tls:
         raise typer.BadParameter("requires an amqps:// URL, because amqp:// is not encrypted", param_hint="--ca")
-    async with target.client(RetryNotifier(to or queue)) as client:
-        vhost = VirtualHost(into) if into else await vhost_selection.destination_of_move(client, address.vhost)
-        name = vhost.broker_name(to or queue)
-        try:
-            topic = await client.admin.describe_topic(name)
-        except UnknownTopic:
-            hint = "import it, declare it in an application, or choose another with --to and --into"
-            where = "raftmq" if vhost == DEFAULT_VHOST else f"the virtual host {vhost.name} of raftmq"
-            raise CommandError(
-                f"queue {to or queue} does not exist in {where}", hint=hint, code=ExitCode.REFUSED
-            ) from None
-        async with client.producer(name) as producer, amqp_consumer.open_source(address, queue, ca) as opened:
-            ready, consumers = await opened.count()
-            if consumers:
-                output.print_notice(
-                    f"{queue} has {output.format_count(consumers, 'consumer')} in RabbitMQ: the messages that they "
-                    f"receive are not moved"
-                )
-            with _progress_bar(None if follow else ready) as progress:
-                moving = QueueTransfer(
-                    opened, producer, parse_stored_declaration(topic.amqp_settings), client.time_ms, progress
-                )
-                await _run_move(moving, None if follow else ready, as_json=as_json)
+
+    async def destination(client: Client) -> VirtualHost:
+        return VirtualHost(into) if into else await vhost_selection.destination_of_move(client, address.vhost)
+
+    async def count_waiting() -> int:
+        async with amqp_consumer.open_source(address, queue, ca) as opened:
+            ready, _ = await opened.count()
+            await opened.close()
+        return ready
+
+    async def count_dropped(client: Client) -> int:
+        return await _count_overflow(client, (await destination(client)).broker_name(to or queue), count_waiting)
+
+    if not yes:
+        confirm_if_counted(target, count_dropped, f"Move the queue, and exceed the length limit of {to or queue}?")
+
+    async def work() -> None:
+        async with target.client(RetryNotifier(to or queue)) as client:
+            vhost = await destination(client)
+            name = vhost.broker_name(to or queue)
+            try:
+                topic = await client.admin.describe_topic(name)
+            except UnknownTopic:
+                hint = "import it, declare it in an application, or choose another with --to and --into"
+                where = "raftmq" if vhost == DEFAULT_VHOST else f"the virtual host {vhost.name} of raftmq"
+                raise CommandError(
+                    f"queue {to or queue} does not exist in {where}", hint=hint, code=ExitCode.REFUSED
+                ) from None
+            async with client.producer(name) as producer, amqp_consumer.open_source(address, queue, ca) as opened:
+                ready, consumers = await opened.count()
+                if consumers:
+                    output.print_notice(
+                        f"{queue} has {output.format_count(consumers, 'consumer')} in RabbitMQ: the messages that they "
+                        f"receive are not moved"
+                    )
+                with _progress_bar(None if follow else ready) as progress:
+                    moving = QueueTransfer(
+                        opened, producer, parse_stored_declaration(topic.amqp_settings), client.time_ms, progress
+                    )
+                    await _run_move(moving, None if follow else ready, as_json=as_json)
+
+    return work()
+
+
+async def _count_overflow(client: Client, topic: str, count_new: Callable[[], Awaitable[int]]) -> int:
+    """Return the most messages that a queue of `topic` drops at its length limit when the new ones arrive."""
+    try:
+        groups = await client.queues.list_groups(topic)
+    except UnknownTopic:
+        return 0
+    dropped = 0
+    for group in groups:
+        settings = group.effective_settings or group.settings
+        limit = settings.depth
+        if settings.at_overflow != "drop" or limit.holds_back or not (limit.max_records or limit.max_bytes):
+            continue
+        if new := await count_new():
+            _, partitions = await client.queues.describe_group(topic, group.group)
+            room = 0 if limit.max_bytes else limit.max_records  # AMQP does not report the size of a queue
+            dropped = max(dropped, sum(counts.backlog for counts in partitions) + new - room)
+    return dropped
 
 
 async def _run_move(moving: QueueTransfer, wanted: int | None, *, as_json: bool) -> None:
