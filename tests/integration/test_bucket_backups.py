@@ -89,6 +89,20 @@ async def test_restore_that_excludes_a_topic_keeps_the_rest_of_its_transactions(
         assert await read(client, "orders") == [(0, b"value")]
 
 
+async def test_restore_of_one_topic_includes_the_waiting_messages_of_delayed_exchanges(
+    raftmq_command: Command, tmp_path: Path
+) -> None:
+    url = f"file://{tmp_path}/bucket"
+    new = configuration(tmp_path / "new", 1, hosts=1)
+    async with started(configuration(tmp_path / "old", 1, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:
+        for topic in ("orders", "clicks", "raftmq.delayed"):
+            await client.admin.create_topic(topic, partitions=1)
+        assert (await raftmq_command("backup", url, "--bootstrap", old.bootstrap)).code == 0
+    config = str(LocalCluster(new).config_file)
+    restored = await raftmq_command("restore", url, "--config", config, "--json", "--only", "orders")
+    assert restored.document["excluded"] == ["clicks"]
+
+
 async def test_backup_fails_once_if_its_expiry_finds_damage(raftmq_command: Command, tmp_path: Path) -> None:
     bucket = tmp_path / "bucket"
     async with started(configuration(tmp_path / "old", 1, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:

@@ -9,6 +9,8 @@ from typing import Annotated
 
 import typer
 
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 
 OnlyOption = Annotated[
@@ -23,7 +25,8 @@ ExceptOption = Annotated[
 
 @dataclass(frozen=True)
 class TopicSelection:
-    """The topics to restore. The offsets of consumer groups are always restored."""
+    """The topics to restore. The offsets of consumer groups are always restored, and delayed messages unless they are
+    excepted, because they may be bound for any topic."""
 
     only: Sequence[str] = ()
     excepted: Sequence[str] = ()
@@ -32,7 +35,8 @@ class TopicSelection:
         def matches(patterns: Sequence[str]) -> bool:
             return any(fnmatchcase(str(name), pattern) for pattern in patterns)
 
-        return name == GROUPS_TOPIC or (matches(self.only or ["*"]) and not matches(self.excepted))
+        is_wanted = matches(self.only or ["*"]) or local_name(str(name)) == DELAYED_MESSAGES
+        return name == GROUPS_TOPIC or (is_wanted and not matches(self.excepted))
 
     @property
     def arguments(self) -> list[str]:
