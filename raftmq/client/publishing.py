@@ -362,7 +362,7 @@ class PublishingClient:
         deliver_after_ms: int = 0,
         expires_at_ms: int = 0,
         priority: int = 0,
-        mandatory: bool = False,
+        mandatory: bool = True,
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
@@ -393,7 +393,7 @@ class PublishingClient:
         *,
         routing_key: str = "",
         headers: Headers | Mapping[str, bytes] = (),
-        mandatory: bool = False,
+        mandatory: bool = True,
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
@@ -407,7 +407,8 @@ class PublishingClient:
 
         - routing_key, headers: the values that exchanges route by. `headers` are not added to the records, but the
           routing key is, as the header ``raftmq-routing-key``.
-        - mandatory: raise Unroutable if no binding matches, instead of returning a result without topics.
+        - mandatory: raise Unroutable if no binding matches. If False, the records are then discarded, and the result
+          has no topics.
         - raise_errors: if any topic fails, raise the first error, with ``failed`` and ``appended`` in its metadata. If
           False, check the result's ``failed``.
 

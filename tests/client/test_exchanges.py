@@ -177,9 +177,9 @@ async def test_publish_whose_last_response_is_lost_has_an_unknown_outcome(
 async def test_unroutable_publish_raises_only_if_mandatory(cluster: Cluster, client: Client) -> None:
     await declare_events_exchange(cluster, client)
     await client.exchanges.declare("nowhere", "fanout")
-    assert not (await client.publish("nowhere", b"v")).routed
+    assert not (await client.publish("nowhere", b"v", mandatory=False)).routed
     with pytest.raises(errors.Unroutable) as caught:
-        await client.publish("nowhere", b"v", mandatory=True)
+        await client.publish("nowhere", b"v")
     assert caught.value.outcome is Outcome.NOT_APPLIED
     with pytest.raises(errors.UnknownExchange):
         await client.publish("nope", b"v")

@@ -59,7 +59,9 @@ async def check_headers_exchange(client: Client) -> None:
         ({}, set()),
     ]
     for number, (message_headers, topics) in enumerate(expected):
-        published = await client.publish("parcels", b"%d" % number, headers=list(message_headers.items()))
+        published = await client.publish(
+            "parcels", b"%d" % number, headers=list(message_headers.items()), mandatory=False
+        )
         assert {topic.topic for topic in published.topics} == topics, message_headers
     for topic in ("all", "any"):
         async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:

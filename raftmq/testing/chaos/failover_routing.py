@@ -54,7 +54,7 @@ async def problems(client: Client) -> list[str]:
 
 
 async def _is_delivered(client: Client, key: str, topic: str) -> bool:
-    published = await client.publish(ORDERS, key.encode(), routing_key=key)
+    published = await client.publish(ORDERS, key.encode(), routing_key=key, mandatory=False)
     if [receipt.topic for receipt in published.topics] != [topic]:
         return False
     messages = await client.queues.receive(topic, QUEUE_GROUP, 1, wait_ms=20_000)
@@ -63,7 +63,7 @@ async def _is_delivered(client: Client, key: str, topic: str) -> bool:
 
 async def _is_max_length_enforced(client: Client) -> bool:
     for _ in range(10 * MAX_LENGTH):
-        published = await client.publish(ORDERS, b"more", routing_key="order.paid", raise_errors=False)
+        published = await client.publish(ORDERS, b"more", routing_key="order.paid", mandatory=False, raise_errors=False)
         if any(isinstance(failure.error, QueueFull) for failure in published.failed):
             return True
     return False
