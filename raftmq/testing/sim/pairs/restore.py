@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
-from raftmq.common.ids import GroupId, LogIndex, NodeId
+from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import fill, plan_restore
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
@@ -14,6 +16,10 @@ from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import NetworkConditions
 from raftmq.testing.sim.world.process import WALL_START_MS
+
+
+def _stored_entry(store: MemoryStore, generation: Generation, index: LogIndex) -> LogEntry:
+    return store.read_entries(generation, index, index, 1)[0]
 
 
 def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms: int = 0) -> SimCluster:
@@ -52,6 +58,9 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
             before = original.checker.histories.for_group(row.group)
             history = cluster.checker.histories.for_group(row.group)
             history.record_up_to(last_lost, before.entry)
+            # A node may commit and trim the rest in its first turn, before it is observed.
+            last = max((entry.index for entry in store.scan_headers(row.generation, row.raft_start)), default=last_lost)
+            history.record_up_to(last, partial(_stored_entry, store, row.generation))
             history.given_up += before.given_up
         store.close()
         node.store = store.reopen()
