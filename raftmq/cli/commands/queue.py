@@ -101,8 +101,8 @@ def create(
                 await client.admin.describe_topic(name)
             except UnknownTopic:
                 existing_groups = []
-                partitions = 1 if changes.get("single_active_worker") else 0
-                await client.admin.create_topic(name, partitions=partitions, retention_ms=0, exist_ok=True)
+                # A topic that is created with its queue gets the defaults that suit a queue.
+                await client.admin.create_topic(name, queue_groups={group: QueueSettings(**changes)}, exist_ok=True)
                 output.print_notice(f"created topic {name}")
             if existing_groups and not exist_ok:
                 raise CommandError(
