@@ -155,6 +155,7 @@ ASSIGNOR_VOTES = 16  # coordinators may propose commands of version 9, and store
 FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commits that never rewind a classic group
 WHOLE_LOGS = 17  # groups follow ``queues.settings.WHOLE_LOG_RULES``, and a seek may keep their dead letters
 WHOLE_WINDOWS = 17  # leaders may propose deduplication windows whose count limits only generated ids
+PAUSED_EXPIRY = 17  # a restore may stop the expiry times of enqueued messages until their partition has a leader
 DURABLE_AUTO_DELETE = 17  # durable AMQP queues may be auto-delete queues, which older nodes would never delete
 NESTED_DELAYS = 17  # a held AMQP message may name the delayed exchanges that it reached through other exchanges
 

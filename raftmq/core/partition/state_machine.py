@@ -50,6 +50,7 @@ from raftmq.core.partition.queues.commands import (
 )
 from raftmq.core.partition.queues.delivery_state import Now
 from raftmq.core.partition.queues.held_records import held_key
+from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.partition.queues.state_machine import LogBounds, Queues
 from raftmq.core.partition.transactions import AbortedTransaction, Transactions
 from raftmq.core.raft.types import EntryKind
@@ -202,6 +203,14 @@ class PartitionMachine(StateMachine):
         """
         self._forget_aborted(offset)
 
+    def postpone_expiry(self, gap: RestoreGap, *, until_first_leader: bool) -> bool:
+        """Let a restore postpone the expiry of enqueued messages, and return whether rows have to be stored again."""
+        if not self.queues.postpone_expiry(gap):
+            return False
+        self.queues.expiry_paused_ms = gap.restored_ms if until_first_leader else 0
+        self._taken_index = LogIndex(0)
+        return True
+
     def first_key_to_load(self, kind: StateKind) -> bytes:
         return held_key(self.queues.paged_below) if kind is StateKind.QUEUE_HELD else b""
 
@@ -335,6 +344,7 @@ class PartitionMachine(StateMachine):
             message_ids=ids.total,
             generated_ids=self.generated_ids.total - GENERATED_FROM,
             ids_purged_below=ids.purged_below,
+            expiry_paused_ms=self.queues.expiry_paused_ms,
             transactions_from=0 if self.transactions.began is None else self.transactions.began + 1,
         )
         if ids.window != DEFAULT_WINDOW:
@@ -367,7 +377,7 @@ class PartitionMachine(StateMachine):
             window.for_generated_ids(), GENERATED_FROM + row.generated_ids, floor=row.paging.generated_ids_from
         )
         self._has_had_ids = bool(row.message_ids or row.generated_ids)
-        self.queues.keys_kept_ms = window.age_ms
+        self.queues.keys_kept_ms, self.queues.expiry_paused_ms = window.age_ms, row.expiry_paused_ms
         self.transactions.began = Offset(row.transactions_from - 1) if row.transactions_from else None
         self.manifest.load_header(row.manifest)
         self.is_paged = row.HasField("paging")

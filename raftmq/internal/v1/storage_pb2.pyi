@@ -505,6 +505,7 @@ class AppliedRow(_message.Message):
     IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
     PAGING_FIELD_NUMBER: _builtins.int
     GENERATED_IDS_FIELD_NUMBER: _builtins.int
+    EXPIRY_PAUSED_MS_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     MANIFEST_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
@@ -521,6 +522,8 @@ class AppliedRow(_message.Message):
     """The ids of single records before this offset no longer count. Since cluster version 13."""
     generated_ids: _builtins.int
     """Generated message ids ever remembered apart from the others. Since cluster version 17."""
+    expiry_paused_ms: _builtins.int
+    """When a restore wrote this state, until the first leader begins. Since cluster version 17."""
     @_builtins.property
     def window(self) -> Global___WindowCommand:
         """How long they are remembered; unset: as at the start."""
@@ -557,12 +560,13 @@ class AppliedRow(_message.Message):
         ids_purged_below: _builtins.int = ...,
         paging: Global___PagingState | None = ...,
         generated_ids: _builtins.int = ...,
+        expiry_paused_ms: _builtins.int = ...,
         mirror: Global___MirrorState | None = ...,
         manifest: Global___ManifestState | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "manifest", b"manifest", "mirror", b"mirror", "paging", b"paging", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "generated_ids", b"generated_ids", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "manifest", b"manifest", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "expiry_paused_ms", b"expiry_paused_ms", "fold", b"fold", "generated_ids", b"generated_ids", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "manifest", b"manifest", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, NodeId, ReplicaId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
+from raftmq.core.metadata.feature_gates import PAUSED_EXPIRY
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -53,7 +54,6 @@ from raftmq.node.io_interfaces import (
     PutEntries,
     PutNodeValue,
     PutReplica,
-    PutState,
     ReplicaRow,
     StorageRefused,
     StorageStalled,
@@ -215,6 +215,7 @@ def fill(
     held = _write_empty_replicas(writer, backup, plan, me)
     ends = backup.ends()
     gap = RestoreGap(plan.formation.backup_ms, plan.formation.restored_ms)
+    may_pause = backup.metadata.image.cluster_version >= PAUSED_EXPIRY
     for partition in backup.partitions:
         group = partition.partition.group
         members = plan.members(group)
@@ -241,10 +242,9 @@ def fill(
         writer.write(
             [PutEntries(snapshot.generation, tuple(log.added)), *snapshot.segment_summary_ops(), PutReplica(row)]
         )
-        if isinstance(machine, PartitionMachine) and machine.queues.postpone_expiry(gap):
+        if isinstance(machine, PartitionMachine) and machine.postpone_expiry(gap, until_first_leader=may_pause):
             # This state includes the tail, whose entries could have another effect with the new expiry times.
-            ops = take_state_ops(machine, snapshot.generation)
-            writer.write([*ops, *(PutState(snapshot.generation, *changed) for changed in machine.queues.take_rows())])
+            writer.write(take_state_ops(machine, snapshot.generation))
     writer.write([PutNodeValue(FORMATION_KEY, plan.formation.encode())])
     store.sync()
     return held, writer.bytes

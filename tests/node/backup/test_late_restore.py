@@ -89,7 +89,8 @@ def test_retention_and_ttls_of_restored_records_count_from_when_the_restored_clu
             node.store.kill()
             node.boot()
         new.wait(10)
-        assert len(new.do(new.client.queues.receive("ttl", "q", wait_ms=1_000))) == 3
+        found = {topic: len(new.do(new.client.queues.receive(topic, "q", wait_ms=1_000))) for topic in QUEUES}
+        assert found == dict.fromkeys(QUEUES, 3)
         new.topic = "retention"
         assert len(new.read()) == 3
         new.wait(2 * LIMIT_MS // 1000)

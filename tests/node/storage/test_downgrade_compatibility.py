@@ -76,6 +76,7 @@ NEWER: dict[str, int] = {
     "MetadataEvent.definitions_applied = 97 DefinitionsApplied": 17,
     "MetadataEvent.session_key_set = 98 SessionKeySet": 17,
     "AppliedRow.generated_ids = 13 TYPE_UINT64": 17,
+    "AppliedRow.expiry_paused_ms = 14 TYPE_UINT64": 17,
     "WindowCommand.counts_only_generated = 3 TYPE_BOOL": 17,
     "QueueSeek.keeps_dead_letters = 3 TYPE_BOOL": 17,
     "TopicCreated.keeps_unfinished = 103 TYPE_BOOL": 17,

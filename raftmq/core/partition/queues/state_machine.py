@@ -89,6 +89,10 @@ class Queues:
         """Where the log begins, and where the part begins that is not compacted. The partition keeps both current."""
         self.keys_kept_ms = 0
         """How long processed keys last. The partition keeps it equal to the age of its deduplication window."""
+        self.expiry_paused_ms = 0
+        """When a restore wrote this state, or 0. It counts as a timer that is due, so the first leader proposes an
+        entry, which gives the enqueued records back the time since then.
+        """
         self._changed: set[QueueId] = set()
         self.has_orphans = False
         """Whether some held records may be open in no group, because their group was removed. With paged state, they
@@ -127,7 +131,7 @@ class Queues:
         would reach it.
         """
         if self._due is None:
-            tick = wall = None
+            tick, wall = None, self.expiry_paused_ms or None
             for group in self.groups.values():
                 tick = earliest(tick, group.next_timer_tick())
                 wall = earliest(wall, group.next_timer_wall_ms())
@@ -408,16 +412,14 @@ class Queues:
         return Offset(min([wanted, *self.pinned_offsets(wanted, 1)]))
 
     def postpone_expiry(self, gap: RestoreGap) -> bool:
-        """Postpone the expiry times of all enqueued records, and return whether there were any.
-
-        Only a restore may call this. It does not update the timers, so the rows must be stored and loaded again.
-        """
+        """Postpone the expiry times of all enqueued records, and return whether there were any."""
         has_changed = False
         for queue_id, group in self.groups.items():
             records = group.records
             for offset in group.open.offsets(0) if records.expires.pages else ():
                 if (later_ms := gap.postpone_expiry(at_ms := records.expires[offset])) != at_ms:
                     records.set(records.expires, offset, later_ms)
+                    group.expiries.add(later_ms, offset)
                     self._mark_group_dirty(queue_id)
                     has_changed = True
         return has_changed
@@ -485,6 +487,9 @@ class Queues:
         self._due = None
 
     def _fire_timers(self, now: Now) -> None:
+        if self.expiry_paused_ms and now.wall_ms >= self.expiry_paused_ms:
+            self.postpone_expiry(RestoreGap(self.expiry_paused_ms, now.wall_ms))
+            self.expiry_paused_ms, self._due = 0, None
         left = DUE_MAX
         for queue_id in sorted(self.groups):
             group = self.groups[queue_id]
