@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 150
     # .ci/run installs Debian's packages, and needs root for network namespaces and loop devices.
     container:
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -41,7 +41,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make coverage
       - run: .venv/bin/coverage report --format markdown --skip-covered >> "$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4

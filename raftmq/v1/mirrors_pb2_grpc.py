@@ -6,7 +6,7 @@ import warnings
 from raftmq.v1 import mirrored_queues_pb2 as raftmq_dot_v1_dot_mirrored__queues__pb2
 from raftmq.v1 import mirrors_pb2 as raftmq_dot_v1_dot_mirrors__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

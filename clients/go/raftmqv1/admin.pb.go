@@ -104,8 +104,11 @@ type CreateTopicRequest struct {
 	// Unset or 0 means no limit. Without either limit, records stay for one day.
 	LocalRetention      *durationpb.Duration `protobuf:"bytes,101,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
 	LocalRetentionBytes uint64               `protobuf:"varint,102,opt,name=local_retention_bytes,json=localRetentionBytes,proto3" json:"local_retention_bytes,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Whether `retention` spares the messages that a queue has not finished. A topic that takes the
+	// cluster's default retention always does. It needs cluster version 17.
+	KeepsUnfinished bool `protobuf:"varint,103,opt,name=keeps_unfinished,json=keepsUnfinished,proto3" json:"keeps_unfinished,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CreateTopicRequest) Reset() {
@@ -339,6 +342,13 @@ func (x *CreateTopicRequest) GetLocalRetentionBytes() uint64 {
 		return x.LocalRetentionBytes
 	}
 	return 0
+}
+
+func (x *CreateTopicRequest) GetKeepsUnfinished() bool {
+	if x != nil {
+		return x.KeepsUnfinished
+	}
+	return false
 }
 
 // The nodes that hold the replicas of one partition. The first is its preferred leader.
@@ -727,8 +737,10 @@ type AlterTopicRequest struct {
 	Tiered              *bool                `protobuf:"varint,100,opt,name=tiered,proto3,oneof" json:"tiered,omitempty"`
 	LocalRetention      *durationpb.Duration `protobuf:"bytes,101,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
 	LocalRetentionBytes *uint64              `protobuf:"varint,102,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// If this is unset, a change of `retention` turns it off.
+	KeepsUnfinished *bool `protobuf:"varint,103,opt,name=keeps_unfinished,json=keepsUnfinished,proto3,oneof" json:"keeps_unfinished,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AlterTopicRequest) Reset() {
@@ -934,6 +946,13 @@ func (x *AlterTopicRequest) GetLocalRetentionBytes() uint64 {
 		return *x.LocalRetentionBytes
 	}
 	return 0
+}
+
+func (x *AlterTopicRequest) GetKeepsUnfinished() bool {
+	if x != nil && x.KeepsUnfinished != nil {
+		return *x.KeepsUnfinished
+	}
+	return false
 }
 
 type AlterTopicResponse struct {
@@ -2638,7 +2657,7 @@ var File_raftmq_v1_admin_proto protoreflect.FileDescriptor
 
 const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x15raftmq/v1/admin.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/queue.proto\x1a\x15raftmq/v1/types.proto\"\xd3\v\n" +
+	"\x15raftmq/v1/admin.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/queue.proto\x1a\x15raftmq/v1/types.proto\"\xfe\v\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -2671,7 +2690,8 @@ const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\rmirror_source\x18Z \x01(\tR\fmirrorSource\x12\x1b\n" +
 	"\x06tiered\x18d \x01(\bH\x01R\x06tiered\x88\x01\x01\x12B\n" +
 	"\x0flocal_retention\x18e \x01(\v2\x19.google.protobuf.DurationR\x0elocalRetention\x122\n" +
-	"\x15local_retention_bytes\x18f \x01(\x04R\x13localRetentionBytesB\x14\n" +
+	"\x15local_retention_bytes\x18f \x01(\x04R\x13localRetentionBytes\x12)\n" +
+	"\x10keeps_unfinished\x18g \x01(\bR\x0fkeepsUnfinishedB\x14\n" +
 	"\x12_min_dirty_percentB\t\n" +
 	"\a_tiered\".\n" +
 	"\x11ReplicaAssignment\x12\x19\n" +
@@ -2691,7 +2711,7 @@ const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\x06result\"\x81\x01\n" +
 	"\x14CreateTopicsResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x126\n" +
-	"\aresults\x18\x02 \x03(\v2\x1c.raftmq.v1.CreateTopicResultR\aresults\"\xab\f\n" +
+	"\aresults\x18\x02 \x03(\v2\x1c.raftmq.v1.CreateTopicResultR\aresults\"\xf0\f\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x124\n" +
 	"\x14min_in_sync_replicas\x18\x02 \x01(\rH\x00R\x11minInSyncReplicas\x88\x01\x01\x12+\n" +
@@ -2721,7 +2741,8 @@ const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\vassignments\x18\x1e \x03(\v2\x1c.raftmq.v1.ReplicaAssignmentR\vassignments\x12\x1b\n" +
 	"\x06tiered\x18d \x01(\bH\vR\x06tiered\x88\x01\x01\x12B\n" +
 	"\x0flocal_retention\x18e \x01(\v2\x19.google.protobuf.DurationR\x0elocalRetention\x127\n" +
-	"\x15local_retention_bytes\x18f \x01(\x04H\fR\x13localRetentionBytes\x88\x01\x01B\x17\n" +
+	"\x15local_retention_bytes\x18f \x01(\x04H\fR\x13localRetentionBytes\x88\x01\x01\x12.\n" +
+	"\x10keeps_unfinished\x18g \x01(\bH\rR\x0fkeepsUnfinished\x88\x01\x01B\x17\n" +
 	"\x15_min_in_sync_replicasB\x12\n" +
 	"\x10_max_batch_bytesB\x12\n" +
 	"\x10_retention_bytesB\x1a\n" +
@@ -2734,7 +2755,8 @@ const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\x0e_amqp_settingsB\x0f\n" +
 	"\r_sqs_settingsB\t\n" +
 	"\a_tieredB\x18\n" +
-	"\x16_local_retention_bytes\"s\n" +
+	"\x16_local_retention_bytesB\x13\n" +
+	"\x11_keeps_unfinished\"s\n" +
 	"\x12AlterTopicResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12*\n" +
 	"\x05topic\x18\x02 \x01(\v2\x14.raftmq.v1.TopicInfoR\x05topic\"_\n" +

@@ -179,9 +179,10 @@ type ProduceRequest struct {
 	ExpectedOffset *uint64 `protobuf:"varint,8,opt,name=expected_offset,json=expectedOffset,proto3,oneof" json:"expected_offset,omitempty"`
 	// A deduplication id for plain records, 1 to 256 bytes. If the same records are sent again with
 	// it, they are not appended, and the original receipt is returned with `duplicate` set. Different
-	// records with the same id fail with INVALID_ARGUMENT. Each partition remembers a limited number
-	// of ids for a limited time (`TopicInfo.message_id_window`). Without a key or partition, the id
-	// selects the partition. A batch carries its id in its header instead.
+	// records with the same id fail with INVALID_ARGUMENT. Each partition remembers every id for
+	// `TopicInfo.message_id_window`. An id that only guards the retries of one call should begin with
+	// "raftmq:", because only the newest `message_id_window_count` of those take memory. Without a key
+	// or partition, the id selects the partition. A batch carries its id in its header instead.
 	MessageId string `protobuf:"bytes,9,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// The transaction that the records belong to. Needs `acks` ALL or QUORUM. A batch must also set
 	// bit 0 of its header's flags and name the transaction's producer, whose sequence numbers start
@@ -2378,8 +2379,10 @@ type TopicInfo struct {
 	Tiered              bool                 `protobuf:"varint,100,opt,name=tiered,proto3" json:"tiered,omitempty"`
 	LocalRetention      *durationpb.Duration `protobuf:"bytes,101,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
 	LocalRetentionBytes uint64               `protobuf:"varint,102,opt,name=local_retention_bytes,json=localRetentionBytes,proto3" json:"local_retention_bytes,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Whether `retention` spares the messages that a queue has not finished.
+	KeepsUnfinished bool `protobuf:"varint,103,opt,name=keeps_unfinished,json=keepsUnfinished,proto3" json:"keeps_unfinished,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TopicInfo) Reset() {
@@ -2606,6 +2609,13 @@ func (x *TopicInfo) GetLocalRetentionBytes() uint64 {
 		return x.LocalRetentionBytes
 	}
 	return 0
+}
+
+func (x *TopicInfo) GetKeepsUnfinished() bool {
+	if x != nil {
+		return x.KeepsUnfinished
+	}
+	return false
 }
 
 // Limits the backlog of each partition by records, bytes or age. The depth runs from the first
@@ -3119,7 +3129,7 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\x12\x1a\n" +
 	"\breplicas\x18\x05 \x03(\rR\breplicas\x12\x17\n" +
 	"\ain_sync\x18\x06 \x03(\rR\x06inSync\x12\x19\n" +
-	"\bis_added\x18\a \x01(\bR\aisAdded\"\xc5\n" +
+	"\bis_added\x18\a \x01(\bR\aisAdded\"\xf0\n" +
 	"\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
@@ -3153,7 +3163,8 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\rmirror_source\x18Z \x01(\tR\fmirrorSource\x12\x16\n" +
 	"\x06tiered\x18d \x01(\bR\x06tiered\x12B\n" +
 	"\x0flocal_retention\x18e \x01(\v2\x19.google.protobuf.DurationR\x0elocalRetention\x122\n" +
-	"\x15local_retention_bytes\x18f \x01(\x04R\x13localRetentionBytesB\x14\n" +
+	"\x15local_retention_bytes\x18f \x01(\x04R\x13localRetentionBytes\x12)\n" +
+	"\x10keeps_unfinished\x18g \x01(\bR\x0fkeepsUnfinishedB\x14\n" +
 	"\x12_min_dirty_percent\"\xaa\x02\n" +
 	"\n" +
 	"DepthLimit\x12$\n" +

@@ -480,7 +480,7 @@ type QueueGroupSettings struct {
 	Ordering QueueOrdering `protobuf:"varint,2,opt,name=ordering,proto3,enum=raftmq.v1.QueueOrdering" json:"ordering,omitempty"`
 	// The default lease duration (visibility timeout), from 100 ms to 12 h. If unset, it is 30 s.
 	Lease *durationpb.Duration `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`
-	// Number of failures after which `at_end` applies, at most 10,000. The default is 5, and 0 means
+	// Number of failures after which `at_end` applies, at most 10,000. The default is 25, and 0 means
 	// no limit.
 	AttemptsMax *uint32  `protobuf:"varint,4,opt,name=attempts_max,json=attemptsMax,proto3,oneof" json:"attempts_max,omitempty"`
 	Backoff     *Backoff `protobuf:"bytes,5,opt,name=backoff,proto3" json:"backoff,omitempty"`
@@ -494,7 +494,8 @@ type QueueGroupSettings struct {
 	// Record.priority takes precedence. Empty means append order. Cannot be altered.
 	FairBy    string         `protobuf:"bytes,9,opt,name=fair_by,json=fairBy,proto3" json:"fair_by,omitempty"`
 	Retention QueueRetention `protobuf:"varint,10,opt,name=retention,proto3,enum=raftmq.v1.QueueRetention" json:"retention,omitempty"`
-	// How many processed keys (Ack) each partition remembers; unset: 10,000. 1 to 1,000,000.
+	// How many processed keys (Ack) each partition remembers beyond the topic's `message_id_window`;
+	// unset: 10,000. 1 to 1,000,000.
 	ProcessedKeysMax *uint32 `protobuf:"varint,11,opt,name=processed_keys_max,json=processedKeysMax,proto3,oneof" json:"processed_keys_max,omitempty"`
 	// Number of consecutive failures that opens a partition's circuit breaker, or 0 to disable it.
 	// The partition then delivers nothing for `breaker_pause`, and after that one message at a time

@@ -121,7 +121,9 @@ type QueueClient interface {
 	// Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
 	// stay, and so do the records.
 	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
-	// Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten.
+	// Resets the group to an offset or a time. Its leases end. Parked messages before the position
+	// stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+	// FAILED_PRECONDITION.
 	SeekGroup(ctx context.Context, in *SeekGroupRequest, opts ...grpc.CallOption) (*SeekGroupResponse, error)
 	// Closes the circuit breaker in every partition, before its pause is over.
 	ResumeGroup(ctx context.Context, in *ResumeGroupRequest, opts ...grpc.CallOption) (*ResumeGroupResponse, error)
@@ -445,7 +447,9 @@ type QueueServer interface {
 	// Discards the group's ready, waiting, delayed and unseen messages. Leased and parked messages
 	// stay, and so do the records.
 	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
-	// Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten.
+	// Resets the group to an offset or a time. Its leases end. Parked messages before the position
+	// stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+	// FAILED_PRECONDITION.
 	SeekGroup(context.Context, *SeekGroupRequest) (*SeekGroupResponse, error)
 	// Closes the circuit breaker in every partition, before its pause is over.
 	ResumeGroup(context.Context, *ResumeGroupRequest) (*ResumeGroupResponse, error)

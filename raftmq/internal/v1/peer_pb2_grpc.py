@@ -5,7 +5,7 @@ import warnings
 
 from raftmq.internal.v1 import peer_pb2 as raftmq_dot_internal_dot_v1_dot_peer__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -85,7 +85,7 @@ export type QueueGroupSettings = Message<"raftmq.v1.QueueGroupSettings"> & {
   lease?: Duration | undefined;
 
   /**
-   * Number of failures after which `at_end` applies, at most 10,000. The default is 5, and 0 means
+   * Number of failures after which `at_end` applies, at most 10,000. The default is 25, and 0 means
    * no limit.
    *
    * @generated from field: optional uint32 attempts_max = 4;
@@ -126,7 +126,8 @@ export type QueueGroupSettings = Message<"raftmq.v1.QueueGroupSettings"> & {
   retention: QueueRetention;
 
   /**
-   * How many processed keys (Ack) each partition remembers; unset: 10,000. 1 to 1,000,000.
+   * How many processed keys (Ack) each partition remembers beyond the topic's `message_id_window`;
+   * unset: 10,000. 1 to 1,000,000.
    *
    * @generated from field: optional uint32 processed_keys_max = 11;
    */
@@ -3360,7 +3361,9 @@ export const Queue: GenService<{
     output: typeof PurgeResponseSchema;
   },
   /**
-   * Resets the group to an offset or a time. Its leases end, and its parked messages are forgotten.
+   * Resets the group to an offset or a time. Its leases end. Parked messages before the position
+   * stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
+   * FAILED_PRECONDITION.
    *
    * @generated from rpc raftmq.v1.Queue.SeekGroup
    */
