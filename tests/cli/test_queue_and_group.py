@@ -129,7 +129,9 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     assert (late.code, "too late to cancel the delivery for these queue groups: mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
     assert (resumed.code, "is not paused, and its circuit breaker is closed in" in resumed.out) == (OK, True)
-    piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
+    piped = await command(
+        "queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--publish", "--", "tr", "1", "x"
+    )
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
     failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
     rules = ("breaker_failures=1", "breaker_pause_ms=3600000")
