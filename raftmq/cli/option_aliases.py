@@ -31,6 +31,8 @@ OLD_OPTIONS = {
 
 An old name stands for the option whose Python parameter has that name: ``--wait-ms`` for the parameter ``wait_ms``.
 """
+OPPOSITES = {"--dry-run": "--no-dry-run", "--allow-unroutable": "--mandatory", "--create": "--no-create"}
+"""Maps a flag to a former one that turns it off."""
 _BARE_NUMBER = re.compile(r"[0-9.]+")
 
 
@@ -66,8 +68,8 @@ def aliases_of(option: Any) -> Iterator[OldOption]:
     """Yield the hidden aliases of a command's option."""
     if option.param_type_name == "option" and _old_name(option) in OLD_OPTIONS.keys() - option.opts:
         yield OldOption(option, _old_name(option))
-    if "--dry-run" in option.opts:
-        yield OldOption(option, "--no-dry-run", negates=True)
+    for name in OPPOSITES.keys() & option.opts:
+        yield OldOption(option, OPPOSITES[name], negates=True)
 
 
 def _old_name(parameter: Any) -> str:

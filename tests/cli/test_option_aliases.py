@@ -58,6 +58,8 @@ def test_all_commands_spell_their_options_consistently(commands: dict[str, Any])
         ("produce", "prices --deletions", "prices --tombstones"),
         ("queue receive", "t g -p 1 --wait-ms 2000 --lease-ms=60000", "t g --partition=1 --wait 2s --lease 1m"),
         ("queue set", "t g --dry-run --no-dry-run", "t g"),
+        ("publish", "events --mandatory", "events"),
+        ("queue push", "t g http://h --secret-file s --no-create", "t g http://h --secret-file s"),
         ("topic alter", "t --retention-ms 7d", "t --retention 7d"),
         ("bench soak", "--minutes 0.5", "--duration 30s"),
         ("bench latency", "--seconds .5", "--duration 500ms"),

@@ -37,12 +37,12 @@ async def publish(
     key_separator: options.KeySeparatorOption = "",
     encoding: options.EncodingOption = None,
     exact: options.ExactOption = False,
-    mandatory: Annotated[
+    allow_unroutable: Annotated[
         bool,
         typer.Option(
-            "--mandatory/--allow-unroutable", help="Fail if the records are not routed to any topic, or discard them."
+            "--allow-unroutable", help="Discard records that are not routed to any topic, instead of failing."
         ),
-    ] = True,
+    ] = False,
     acks: AcksOption = AcksName.ALL,
     message_id: Annotated[
         str,
@@ -61,7 +61,7 @@ async def publish(
     each. The command stops at the first rejection. With --deliver-at, the summary lists each record's offset for 'queue
     cancel'.
     """
-    sender = _Sender(name, routing_key, extras.parse(), mandatory, Acks[acks.name], message_id)
+    sender = _Sender(name, routing_key, extras.parse(), not allow_unroutable, Acks[acks.name], message_id)
     reading = options.build_read_options(encoding, exact=exact)
     try:
         async with target.client(RetryNotifier(f"a topic bound to {name}")) as client:

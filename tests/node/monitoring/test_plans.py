@@ -28,6 +28,8 @@ CHANGES: dict[str, Any] = {
     "add_node": {"node_id": 1}, "move_replica": {"topic": "orders"}, "transfer_leader": {"topic": "orders"},
     "purge": QUEUE, "balance": {}, "cancel_operation": {"operation_id": 1}, "abort_transaction": {"id": "t"},
     "move_back": QUEUE, "change_replication_factor": {"topic": "orders", "replication_factor": 1},
+    "set_policy": {"policy": {"name": "p", "pattern": "^orders", "definition": '{"max-length": 1}'}},
+    "delete_policy": {"name": "p"},
 }  # fmt: skip
 
 
