@@ -55,11 +55,11 @@ def batch(value: bytes, **producer: int) -> bytes:
 
 
 async def produce(
-    kafka: Connection, topic: str, partition: int, records: bytes, transaction: str | None = None
+    kafka: Connection, topic: str, partition: int, records: bytes, transaction: str | None = None, acks: int = -1
 ) -> None:
     data = [{"name": topic, "partition_data": [{"index": partition, "records": records}]}]
     response = await kafka.call(
-        ApiKey.PRODUCE, transactional_id=transaction, acks=-1, timeout_ms=5_000, topic_data=data
+        ApiKey.PRODUCE, transactional_id=transaction, acks=acks, timeout_ms=5_000, topic_data=data
     )
     assert response.responses[0].partition_responses[0].error_code == 0
 

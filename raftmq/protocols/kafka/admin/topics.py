@@ -361,7 +361,7 @@ def _partition_metadata(partition: broker_pb2.PartitionInfo, reached: set[Any]) 
         "error_code": ErrorCode.NONE if leader > 0 else ErrorCode.LEADER_NOT_AVAILABLE,
         "partition_index": partition.partition,
         "leader_id": leader,
-        "leader_epoch": min(partition.leader_epoch, EPOCH_MAX),
+        "leader_epoch": min(partition.leader_epoch, EPOCH_MAX) or -1,  # 0 would look like an outdated response
         "replica_nodes": replicas,
         "isr_nodes": partition.in_sync or replicas,  # only the leader's node knows them
         "offline_replicas": [node for node in replicas if node not in reached],

@@ -48,6 +48,7 @@ class FetchPartition:
         "group",
         "index",
         "is_slow",
+        "leader_epoch",
         "max_bytes",
         "offsets",
         "reported",
@@ -60,6 +61,8 @@ class FetchPartition:
         self.index = index
         self.source = ConsumedSource(topic, "", None, index)
         self.fetch_offset = self.max_bytes = 0
+        self.leader_epoch = -1
+        """The current leader epoch as far as the client knows, or -1."""
         self.reported: Offsets | None = None
         """The offsets in the last response, or None if it had an error or there was none."""
         self.is_slow = False
@@ -86,6 +89,7 @@ def update(partitions: Partitions, request: request_types.Fetch) -> int:
                 added += PARTITION_BYTES + len(name)
             partition.fetch_offset = wanted.fetch_offset
             partition.max_bytes = wanted.partition_max_bytes
+            partition.leader_epoch = wanted.current_leader_epoch
     return added
 
 

@@ -45,6 +45,7 @@ from raftmq.protocols.kafka.fetch.fetch_sessions import (
     Partitions,
     update,
 )
+from raftmq.protocols.kafka.fetch.leader_epochs import precedes_recovery
 from raftmq.protocols.kafka.fetch.offset_lookups import READ_COMMITTED
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.shared_timers import SharedTimers
@@ -247,10 +248,19 @@ class _Fetch:
                 self._fail_partition(partition, topic)
             elif 0 <= partition.index < len(topic.partitions):
                 partition.group = topic.partitions[partition.index].group
-                readable.append(partition)
+                if self._has_missed_recovery(partition):
+                    partition.error = ErrorCode.FENCED_LEADER_EPOCH
+                    self._must_respond_now = True
+                else:
+                    readable.append(partition)
             else:
                 self._fail_partition(partition, UnknownPartition(f"the topic has no partition {partition.index}"))
         return readable
+
+    def _has_missed_recovery(self, partition: FetchPartition) -> bool:
+        """Return whether the client must first validate its position, because the log may have been truncated."""
+        leader = None if partition.leader_epoch < 0 else self._view.replicas.leader_of(partition.group)
+        return leader is not None and precedes_recovery(partition.leader_epoch, leader[1])
 
     def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
         try:

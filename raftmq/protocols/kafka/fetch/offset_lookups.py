@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftmq.common import rpc_methods
-from raftmq.common.ids import Offset
+from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka_batch
 from raftmq.errors import DeadlineExceeded, RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
@@ -16,6 +17,7 @@ from raftmq.node.partition.partition_reader import Visibility
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.admin.topic_configs import max_timestamp_ahead_ms, uses_log_append_time
 from raftmq.protocols.kafka.each_partition import map_partitions
+from raftmq.protocols.kafka.fetch.leader_epochs import find_end_of_era, precedes_recovery
 from raftmq.protocols.kafka.fetch.timestamp_search import (
     MaxTimestampFinder,
     TimeIndexes,
@@ -79,14 +81,8 @@ class OffsetLookups:
         """
         topic_record = self._view.topic(topic)
         group = self._view.partition(topic_record, bounds.partition).group
+        read = partial(self._read, group)
         by_log = uses_log_append_time(topic_record.settings.kafka_settings)
-
-        async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
-            return (
-                await self._view.local_partitions.fetch(
-                    group, offset, max_bytes, 1, 0, Visibility.ALL, is_traffic=False
-                )
-            ).batches
 
         start = Offset(bounds.log_start_offset)
         end = Offset(bounds.high_watermark)
@@ -105,21 +101,34 @@ class OffsetLookups:
         except TimeoutError:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
 
+    async def _read(self, group: GroupId, offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
+        local_partitions = self._view.local_partitions
+        return (await local_partitions.fetch(group, offset, max_bytes, 1, 0, Visibility.ALL, is_traffic=False)).batches
+
+    async def _find_end_offset(self, topic: str, bounds: broker_pb2.PartitionOffsets, leader_epoch: int) -> Offset:
+        end = Offset(bounds.high_watermark)
+        if not precedes_recovery(leader_epoch, bounds.leader_epoch):
+            return end
+        read = partial(self._read, self._view.partition(self._view.topic(topic), bounds.partition).group)
+        try:
+            async with asyncio.timeout(CALL_MS / 1000):
+                return await find_end_of_era(read, Offset(bounds.log_start_offset), end, leader_epoch)
+        except TimeoutError:
+            raise DeadlineExceeded("the search for the end of a leader epoch timed out") from None
+
     async def offset_for_leader_epoch(
         self, request: request_types.OffsetForLeaderEpoch, _version: int, session: KafkaSession
     ) -> Response:
-        """Handle OffsetForLeaderEpoch by returning the high watermark as the end offset of any requested epoch.
-
-        Consumers read only committed records, so nothing that they have read is ever truncated.
-        """
+        """Return where the first forced recovery after each epoch has cut the log, or else the high watermark."""
 
         async def lookup(topic: str, partition: request_types.OffsetForLeaderEpochTopicPartition) -> Response:
             index = partition.partition
             try:
                 wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
                 (bounds,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
+                end = await self._find_end_offset(topic, bounds, partition.leader_epoch)
             except RaftmqError as error:
                 return {"partition": index, "error_code": fetch_error_code(error)}
-            return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": bounds.high_watermark}
+            return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": end}
 
         return {"topics": await map_partitions(request.topics, "partitions", lookup, name="topic")}

@@ -16,7 +16,12 @@ from raftmq.common import rpc_methods
 from raftmq.core.transactions.transaction import ID_EXPIRED
 from raftmq.errors import FencedProducer, InvalidArgument, PermissionDenied, RaftmqError
 from raftmq.protocols.kafka.session import KafkaSession, Response
-from raftmq.protocols.kafka.wire.errors import ErrorCode, code_of, coordinator_error_code, transaction_error_code
+from raftmq.protocols.kafka.wire.errors import (
+    ErrorCode,
+    coordinator_error_code,
+    producer_id_error_code,
+    transaction_error_code,
+)
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
@@ -67,7 +72,7 @@ class TransactionHandlers:
         try:
             response = await session.call(rpc_methods.INIT_PRODUCER, wanted)
         except RaftmqError as error:
-            return {"error_code": code_of(error)}
+            return {"error_code": producer_id_error_code(error)}
         return {"producer_id": response.producer_id, "producer_epoch": response.producer_epoch}
 
     async def _init_transactional_id(

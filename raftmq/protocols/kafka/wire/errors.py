@@ -69,6 +69,7 @@ class ErrorCode(IntEnum):
     GROUP_ID_NOT_FOUND = 69
     FETCH_SESSION_ID_NOT_FOUND = 70
     INVALID_FETCH_SESSION_EPOCH = 71
+    FENCED_LEADER_EPOCH = 74
     MEMBER_ID_REQUIRED = 79
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
@@ -173,6 +174,12 @@ def fetch_error_code(error: RaftmqError) -> ErrorCode:
     code = code_of(error)
     passing = (ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.KAFKA_STORAGE_ERROR)
     return ErrorCode.NOT_LEADER_OR_FOLLOWER if code in passing else code
+
+
+def producer_id_error_code(error: RaftmqError) -> ErrorCode:
+    """Return the code for InitProducerId without a transactional id. Some clients retry no other transient error."""
+    code = fetch_error_code(error)
+    return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS if code is ErrorCode.NOT_LEADER_OR_FOLLOWER else code
 
 
 def coordinator_error_code(error: RaftmqError | GroupError) -> ErrorCode:

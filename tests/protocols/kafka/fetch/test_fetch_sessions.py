@@ -207,7 +207,10 @@ def test_new_quota_applies_to_an_open_fetch_session(cluster: FrontEndCluster, mo
 
 
 def request(partitions: int, session: FetchSession | None = None) -> Any:
-    wanted = [SimpleNamespace(partition=index, fetch_offset=0, partition_max_bytes=1) for index in range(partitions)]
+    wanted = [
+        SimpleNamespace(partition=index, fetch_offset=0, partition_max_bytes=1, current_leader_epoch=-1)
+        for index in range(partitions)
+    ]
     named = {} if session is None else {"session_id": session.id, "session_epoch": session.epoch}
     return SimpleNamespace(topics=[SimpleNamespace(topic="t", partitions=wanted)], forgotten_topics_data=(), **named)
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
+from raftmq import errors
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.produce.transactions import PRODUCER_EPOCH_MAX, TransactionHandlers
 from raftmq.protocols.kafka.session import KafkaSession
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.node.broker.cluster import running
 
 
@@ -22,3 +26,20 @@ async def test_init_producer_id_returns_a_new_id_when_the_producer_epoch_is_exha
     assert next_epoch == {"producer_id": 7, "producer_epoch": PRODUCER_EPOCH_MAX}
     assert first["producer_epoch"] == new["producer_epoch"] == 0
     assert new["producer_id"] not in (7, first["producer_id"])
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (errors.NoLeader, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS),
+        (errors.DeadlineExceeded, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS),
+        (errors.MemoryPressure, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS),
+        (errors.PermissionDenied, ErrorCode.CLUSTER_AUTHORIZATION_FAILED),
+    ],
+)
+async def test_init_producer_id_reports_only_transient_errors_as_a_loading_coordinator(error, code) -> None:
+    async def call(*_):
+        raise error("no id")
+
+    request = SimpleNamespace(transactional_id=None, producer_id=-1, producer_epoch=-1)
+    assert await TransactionHandlers().init_producer_id(request, 4, SimpleNamespace(call=call)) == {"error_code": code}
