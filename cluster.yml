@@ -61,7 +61,7 @@ timeouts:
   # offsets_retention_ms: null # an empty consumer group expires after this time; null: it keeps its offsets
   # share_record_lock_ms: 30000     # the default lock duration of Kafka share groups
   # downgrade_window_ms: 259200000 # how long upgraded nodes can be downgraded; 0: until an operator ends it
-  # consumer_timeout_ms: 0     # how long a queue consumer may hold an unacknowledged message; 0: no limit
+  # consumer_timeout_ms: 1800000  # how long a consumer may hold an unfinished message; 0: no limit
   # client_keepalive_ms: 30000 # silence after which a node probes whether a client is still there
   # shutdown_timeout_ms: 10000 # time to transfer leadership before a node stops
 

@@ -81,7 +81,9 @@ class GroupConsumer:
     A consumer that stalls for longer than its session timeout loses its membership. Its partitions go to other members,
     and its commits are rejected. It then calls ``on_lost``, rejoins, and reads its new assignment. Blocking the event
     loop for that long has the same effect, because no heartbeats are sent. With "after", the records processed by then
-    are committed when the consumer regains the partition, unless another offset was committed meanwhile.
+    are committed when the consumer regains the partition, unless another offset was committed meanwhile. If the
+    group has other members, a consumer also loses its membership when one record or batch takes longer than the
+    cluster's consumer timeout, which is 30 minutes by default.
 
     An unavailable partition does not block the others. If records were removed before they were read, the consumer
     skips to the oldest remaining record and logs a warning with the number missed. With ``on_trimmed="error"``, it
@@ -270,6 +272,7 @@ class GroupConsumer:
         self._processing_partition = owned
         self._processing_end_offset = after
         self._processing_done.clear()
+        self._membership.processing_since = asyncio.get_running_loop().time()
         if self._transaction_reads is not None:
             self._transaction_reads.add(owned, after)
         if after == owned.pending_end:
@@ -285,6 +288,7 @@ class GroupConsumer:
 
     def _mark_processed(self) -> None:
         """Mark the records returned so far as processed, because the application is asking for the next one."""
+        self._membership.processing_since = None
         if self._processing_partition is not None:
             self._processing_partition.done = max(self._processing_partition.done, self._processing_end_offset)
             present = self._owned_partitions.get(self._processing_partition.key)
@@ -392,7 +396,7 @@ class GroupConsumer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._processing_partition = None
+        self._processing_partition = self._membership.processing_since = None
         self._processing_done.set()
         unsettled = self._possibly_uncommitted(has_overslept or self._membership.is_expired_by_loop_stall)
         try:
@@ -688,7 +692,7 @@ class GroupConsumer:
             self._committer.committed.update(reads.ends)
             self._mark_processed()
         else:
-            self._processing_partition = None
+            self._processing_partition = self._membership.processing_since = None
             self._due.set()
         reads.end(is_committed=is_committed)
         self._processing_done.set()

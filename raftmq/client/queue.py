@@ -73,8 +73,9 @@ class QueueWorker:
                 async with message:
                     await charge(message.value)
 
-    **Leases.** A message's lease is extended until the application settles it, however long that takes, so it expires
-    only if this process dies. With ``lease_ms``, a message that is not settled within that time is redelivered.
+    **Leases.** A message's lease is extended until the application settles it, this process dies, or the cluster's
+    consumer timeout (30 minutes by default) ends. With ``lease_ms``, a message that is not settled within that time is
+    redelivered.
 
     **Warnings.** The ``raftmq.queue`` logger warns when processing takes more than ten lease periods, when a message is
     dropped without being settled (it is released after one lease period), and when the event loop is blocked, which

@@ -209,9 +209,9 @@ class Timeouts(Model):
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
     """How long downgrades stay possible after an upgrade, by default 3 days. 0 means until `raftmq cluster upgrade`.
     The longest setting of all nodes applies."""
-    consumer_timeout_ms: Annotated[int, Field(ge=0, le=2**53)] = 0
-    """How long an AMQP or gRPC consumer may hold a message without acknowledging it. The message is then redelivered.
-    0 means no limit."""
+    consumer_timeout_ms: Annotated[int, Field(ge=0, le=2**53)] = 30 * 60_000
+    """How long an AMQP or gRPC consumer may hold a message without finishing it, by default 30 minutes. The message is
+    then redelivered. 0 means no limit."""
     client_keepalive_ms: Annotated[int, Field(ge=1_000, le=32_000_000)] = 30_000
     """A node probes a client's connection after this much silence, and closes it if the client's machine does not
     answer within a minute. Keep it below the idle limit of any firewall on the way."""

@@ -76,7 +76,7 @@ def register_services(
     authenticator = dispatcher.authenticator
     authorizer = dispatcher.authorizer
     publishing = PublishMethod(view, dispatcher, routed)
-    groups = GroupService(view, coordinator)
+    groups = GroupService(view, coordinator, consumer_timeout_ms)
     queue_groups = QueueGroupMethods(view)
     entries: list[MethodHandler | StreamHandler] = [
         *BrokerService(view, facts, clock, dispatcher).entries(),

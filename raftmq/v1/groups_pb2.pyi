@@ -111,6 +111,7 @@ class HeartbeatRequest(_message.Message):
     LEAVE_FIELD_NUMBER: _builtins.int
     MAX_WAIT_FIELD_NUMBER: _builtins.int
     CLIENT_ID_FIELD_NUMBER: _builtins.int
+    PROCESSING_TIME_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name: 1 to 249 printable characters or spaces, without '*'."""
     member_id: _builtins.str
@@ -161,6 +162,13 @@ class HeartbeatRequest(_message.Message):
         of the session timeout. If unset, the call returns at once.
         """
 
+    @_builtins.property
+    def processing_time(self) -> _duration_pb2.Duration:
+        """How long the application has been processing its current record or batch. Beyond the consumer
+        timeout, heartbeats fail with NOT_READY while the group has other members, so that the session
+        expires and they get the partitions.
+        """
+
     def __init__(
         self,
         *,
@@ -177,10 +185,11 @@ class HeartbeatRequest(_message.Message):
         leave: _builtins.bool = ...,
         max_wait: _duration_pb2.Duration | None = ...,
         client_id: _builtins.str = ...,
+        processing_time: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["max_wait", b"max_wait", "rebalance_timeout", b"rebalance_timeout", "session_timeout", b"session_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["max_wait", b"max_wait", "processing_time", b"processing_time", "rebalance_timeout", b"rebalance_timeout", "session_timeout", b"session_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "client_id", b"client_id", "group", b"group", "instance_id", b"instance_id", "leave", b"leave", "max_wait", b"max_wait", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "rack", b"rack", "rebalance_timeout", b"rebalance_timeout", "session_timeout", b"session_timeout", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "client_id", b"client_id", "group", b"group", "instance_id", b"instance_id", "leave", b"leave", "max_wait", b"max_wait", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "processing_time", b"processing_time", "rack", b"rack", "rebalance_timeout", b"rebalance_timeout", "session_timeout", b"session_timeout", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

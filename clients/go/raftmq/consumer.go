@@ -118,7 +118,7 @@ func (c *consumer) handleNext(ctx context.Context, records *poller, offsets *com
 		}
 		count := min(len(rest), c.member.config.BatchSize)
 		first, last := rest[0].Offset, rest[count-1].Offset
-		if err := c.handle(a.session, rest[:count:count]); err != nil {
+		if err := c.member.callHandler(a.session, c.handle, rest[:count:count]); err != nil {
 			logger.Warn("raftmq: the handler failed", "topic", found.next.Topic, "partition", found.next.Partition, "offset", first, "error", err)
 			if a.session.Err() == nil {
 				return err

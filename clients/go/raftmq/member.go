@@ -45,6 +45,20 @@ type member struct {
 	mu      sync.Mutex
 	current *assignment // only the heartbeats replace it
 	polled  []*pb.TopicPartitions
+	began   time.Time // of the handler's call, or zero between calls
+}
+
+// callHandler lets the heartbeats report how long the handler has been running, so that a hung member is evicted.
+func (m *member) callHandler(ctx context.Context, handle BatchHandler, messages []*Message) error {
+	m.setBegan(time.Now())
+	defer m.setBegan(time.Time{})
+	return handle(ctx, messages)
+}
+
+func (m *member) setBegan(began time.Time) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.began = began
 }
 
 // takeAssignment returns the current assignment, and confirms that the partitions of earlier ones are no longer read.
@@ -110,6 +124,10 @@ func (m *member) sendHeartbeats(ctx context.Context) error {
 func (m *member) nextHeartbeat() (assignment, *pb.HeartbeatRequest) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	var processingTime time.Duration
+	if !m.began.IsZero() {
+		processingTime = time.Since(m.began)
+	}
 	return *m.current, &pb.HeartbeatRequest{
 		Group:            m.config.Group,
 		MemberId:         m.current.memberID,
@@ -120,6 +138,7 @@ func (m *member) nextHeartbeat() (assignment, *pb.HeartbeatRequest) {
 		MaxWait:          durationpb.New(heartbeatWait),
 		SessionTimeout:   durationpb.New(m.config.SessionTimeout),
 		RebalanceTimeout: durationpb.New(rebalanceTimeout),
+		ProcessingTime:   durationpb.New(processingTime),
 	}
 }
 

@@ -184,9 +184,13 @@ type HeartbeatRequest struct {
 	// of the session timeout. If unset, the call returns at once.
 	MaxWait *durationpb.Duration `protobuf:"bytes,12,opt,name=max_wait,json=maxWait,proto3" json:"max_wait,omitempty"`
 	// A label that DescribeConsumerGroup shows.
-	ClientId      string `protobuf:"bytes,13,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ClientId string `protobuf:"bytes,13,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	// How long the application has been processing its current record or batch. Beyond the consumer
+	// timeout, heartbeats fail with NOT_READY while the group has other members, so that the session
+	// expires and they get the partitions.
+	ProcessingTime *durationpb.Duration `protobuf:"bytes,14,opt,name=processing_time,json=processingTime,proto3" json:"processing_time,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *HeartbeatRequest) Reset() {
@@ -308,6 +312,13 @@ func (x *HeartbeatRequest) GetClientId() string {
 		return x.ClientId
 	}
 	return ""
+}
+
+func (x *HeartbeatRequest) GetProcessingTime() *durationpb.Duration {
+	if x != nil {
+		return x.ProcessingTime
+	}
+	return nil
 }
 
 type HeartbeatResponse struct {
@@ -2151,7 +2162,7 @@ const file_raftmq_v1_groups_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x02 \x03(\rR\n" +
 	"partitions\x12\x19\n" +
-	"\btopic_id\x18\x03 \x01(\x04R\atopicId\"\x8d\x04\n" +
+	"\btopic_id\x18\x03 \x01(\x04R\atopicId\"\xd1\x04\n" +
 	"\x10HeartbeatRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12!\n" +
@@ -2167,7 +2178,8 @@ const file_raftmq_v1_groups_proto_rawDesc = "" +
 	" \x03(\v2\x1a.raftmq.v1.TopicPartitionsR\x05owned\x12\x14\n" +
 	"\x05leave\x18\v \x01(\bR\x05leave\x124\n" +
 	"\bmax_wait\x18\f \x01(\v2\x19.google.protobuf.DurationR\amaxWait\x12\x1b\n" +
-	"\tclient_id\x18\r \x01(\tR\bclientId\"\xaf\x02\n" +
+	"\tclient_id\x18\r \x01(\tR\bclientId\x12B\n" +
+	"\x0fprocessing_time\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\x0eprocessingTime\"\xaf\x02\n" +
 	"\x11HeartbeatResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12!\n" +
 	"\fmember_epoch\x18\x02 \x01(\x04R\vmemberEpoch\x126\n" +
@@ -2387,69 +2399,70 @@ var file_raftmq_v1_groups_proto_depIdxs = []int32{
 	27, // 2: raftmq.v1.HeartbeatRequest.rebalance_timeout:type_name -> google.protobuf.Duration
 	1,  // 3: raftmq.v1.HeartbeatRequest.owned:type_name -> raftmq.v1.TopicPartitions
 	27, // 4: raftmq.v1.HeartbeatRequest.max_wait:type_name -> google.protobuf.Duration
-	28, // 5: raftmq.v1.HeartbeatResponse.header:type_name -> raftmq.v1.ResponseHeader
-	1,  // 6: raftmq.v1.HeartbeatResponse.assigned:type_name -> raftmq.v1.TopicPartitions
-	27, // 7: raftmq.v1.HeartbeatResponse.heartbeat_interval:type_name -> google.protobuf.Duration
-	27, // 8: raftmq.v1.HeartbeatResponse.session_timeout:type_name -> google.protobuf.Duration
-	27, // 9: raftmq.v1.PollRequest.max_wait:type_name -> google.protobuf.Duration
-	6,  // 10: raftmq.v1.PollRequest.positions:type_name -> raftmq.v1.OffsetToCommit
-	28, // 11: raftmq.v1.PollResponse.header:type_name -> raftmq.v1.ResponseHeader
-	6,  // 12: raftmq.v1.PollResponse.next:type_name -> raftmq.v1.OffsetToCommit
-	29, // 13: raftmq.v1.PollResponse.records:type_name -> raftmq.v1.StoredRecord
-	30, // 14: raftmq.v1.PollResponse.batches:type_name -> raftmq.v1.StoredBatch
-	6,  // 15: raftmq.v1.CommitOffsetsRequest.offsets:type_name -> raftmq.v1.OffsetToCommit
-	31, // 16: raftmq.v1.CommitOffsetsRequest.transaction:type_name -> raftmq.v1.Transaction
-	32, // 17: raftmq.v1.RefusedOffset.error:type_name -> raftmq.v1.Error
-	28, // 18: raftmq.v1.CommitOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	8,  // 19: raftmq.v1.CommitOffsetsResponse.refused:type_name -> raftmq.v1.RefusedOffset
-	1,  // 20: raftmq.v1.FetchOffsetsRequest.topics:type_name -> raftmq.v1.TopicPartitions
-	33, // 21: raftmq.v1.CommittedOffset.committed_at:type_name -> google.protobuf.Timestamp
-	28, // 22: raftmq.v1.FetchOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	11, // 23: raftmq.v1.FetchOffsetsResponse.offsets:type_name -> raftmq.v1.CommittedOffset
-	1,  // 24: raftmq.v1.FetchOffsetsResponse.assigned:type_name -> raftmq.v1.TopicPartitions
-	1,  // 25: raftmq.v1.FetchOffsetsResponse.in_doubt:type_name -> raftmq.v1.TopicPartitions
-	28, // 26: raftmq.v1.ListConsumerGroupsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	14, // 27: raftmq.v1.ListConsumerGroupsResponse.groups:type_name -> raftmq.v1.GroupListing
-	1,  // 28: raftmq.v1.GroupMember.assigned:type_name -> raftmq.v1.TopicPartitions
-	1,  // 29: raftmq.v1.GroupMember.revoking:type_name -> raftmq.v1.TopicPartitions
-	27, // 30: raftmq.v1.GroupMember.session_timeout:type_name -> google.protobuf.Duration
-	27, // 31: raftmq.v1.GroupMember.last_heard:type_name -> google.protobuf.Duration
-	33, // 32: raftmq.v1.GroupPartition.committed_at:type_name -> google.protobuf.Timestamp
-	27, // 33: raftmq.v1.GroupPartition.lag_time:type_name -> google.protobuf.Duration
-	28, // 34: raftmq.v1.DescribeConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
-	0,  // 35: raftmq.v1.DescribeConsumerGroupResponse.assignor:type_name -> raftmq.v1.Assignor
-	17, // 36: raftmq.v1.DescribeConsumerGroupResponse.members:type_name -> raftmq.v1.GroupMember
-	18, // 37: raftmq.v1.DescribeConsumerGroupResponse.partitions:type_name -> raftmq.v1.GroupPartition
-	1,  // 38: raftmq.v1.ResetOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
-	33, // 39: raftmq.v1.ResetOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
-	28, // 40: raftmq.v1.ResetOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	21, // 41: raftmq.v1.ResetOffsetsResponse.offsets:type_name -> raftmq.v1.ResetOffset
-	1,  // 42: raftmq.v1.DeleteOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
-	28, // 43: raftmq.v1.DeleteOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	28, // 44: raftmq.v1.DeleteConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
-	2,  // 45: raftmq.v1.Groups.Heartbeat:input_type -> raftmq.v1.HeartbeatRequest
-	4,  // 46: raftmq.v1.Groups.Poll:input_type -> raftmq.v1.PollRequest
-	7,  // 47: raftmq.v1.Groups.CommitOffsets:input_type -> raftmq.v1.CommitOffsetsRequest
-	10, // 48: raftmq.v1.Groups.FetchOffsets:input_type -> raftmq.v1.FetchOffsetsRequest
-	13, // 49: raftmq.v1.Groups.ListConsumerGroups:input_type -> raftmq.v1.ListConsumerGroupsRequest
-	16, // 50: raftmq.v1.Groups.DescribeConsumerGroup:input_type -> raftmq.v1.DescribeConsumerGroupRequest
-	20, // 51: raftmq.v1.Groups.ResetOffsets:input_type -> raftmq.v1.ResetOffsetsRequest
-	23, // 52: raftmq.v1.Groups.DeleteOffsets:input_type -> raftmq.v1.DeleteOffsetsRequest
-	25, // 53: raftmq.v1.Groups.DeleteConsumerGroup:input_type -> raftmq.v1.DeleteConsumerGroupRequest
-	3,  // 54: raftmq.v1.Groups.Heartbeat:output_type -> raftmq.v1.HeartbeatResponse
-	5,  // 55: raftmq.v1.Groups.Poll:output_type -> raftmq.v1.PollResponse
-	9,  // 56: raftmq.v1.Groups.CommitOffsets:output_type -> raftmq.v1.CommitOffsetsResponse
-	12, // 57: raftmq.v1.Groups.FetchOffsets:output_type -> raftmq.v1.FetchOffsetsResponse
-	15, // 58: raftmq.v1.Groups.ListConsumerGroups:output_type -> raftmq.v1.ListConsumerGroupsResponse
-	19, // 59: raftmq.v1.Groups.DescribeConsumerGroup:output_type -> raftmq.v1.DescribeConsumerGroupResponse
-	22, // 60: raftmq.v1.Groups.ResetOffsets:output_type -> raftmq.v1.ResetOffsetsResponse
-	24, // 61: raftmq.v1.Groups.DeleteOffsets:output_type -> raftmq.v1.DeleteOffsetsResponse
-	26, // 62: raftmq.v1.Groups.DeleteConsumerGroup:output_type -> raftmq.v1.DeleteConsumerGroupResponse
-	54, // [54:63] is the sub-list for method output_type
-	45, // [45:54] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	27, // 5: raftmq.v1.HeartbeatRequest.processing_time:type_name -> google.protobuf.Duration
+	28, // 6: raftmq.v1.HeartbeatResponse.header:type_name -> raftmq.v1.ResponseHeader
+	1,  // 7: raftmq.v1.HeartbeatResponse.assigned:type_name -> raftmq.v1.TopicPartitions
+	27, // 8: raftmq.v1.HeartbeatResponse.heartbeat_interval:type_name -> google.protobuf.Duration
+	27, // 9: raftmq.v1.HeartbeatResponse.session_timeout:type_name -> google.protobuf.Duration
+	27, // 10: raftmq.v1.PollRequest.max_wait:type_name -> google.protobuf.Duration
+	6,  // 11: raftmq.v1.PollRequest.positions:type_name -> raftmq.v1.OffsetToCommit
+	28, // 12: raftmq.v1.PollResponse.header:type_name -> raftmq.v1.ResponseHeader
+	6,  // 13: raftmq.v1.PollResponse.next:type_name -> raftmq.v1.OffsetToCommit
+	29, // 14: raftmq.v1.PollResponse.records:type_name -> raftmq.v1.StoredRecord
+	30, // 15: raftmq.v1.PollResponse.batches:type_name -> raftmq.v1.StoredBatch
+	6,  // 16: raftmq.v1.CommitOffsetsRequest.offsets:type_name -> raftmq.v1.OffsetToCommit
+	31, // 17: raftmq.v1.CommitOffsetsRequest.transaction:type_name -> raftmq.v1.Transaction
+	32, // 18: raftmq.v1.RefusedOffset.error:type_name -> raftmq.v1.Error
+	28, // 19: raftmq.v1.CommitOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	8,  // 20: raftmq.v1.CommitOffsetsResponse.refused:type_name -> raftmq.v1.RefusedOffset
+	1,  // 21: raftmq.v1.FetchOffsetsRequest.topics:type_name -> raftmq.v1.TopicPartitions
+	33, // 22: raftmq.v1.CommittedOffset.committed_at:type_name -> google.protobuf.Timestamp
+	28, // 23: raftmq.v1.FetchOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	11, // 24: raftmq.v1.FetchOffsetsResponse.offsets:type_name -> raftmq.v1.CommittedOffset
+	1,  // 25: raftmq.v1.FetchOffsetsResponse.assigned:type_name -> raftmq.v1.TopicPartitions
+	1,  // 26: raftmq.v1.FetchOffsetsResponse.in_doubt:type_name -> raftmq.v1.TopicPartitions
+	28, // 27: raftmq.v1.ListConsumerGroupsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	14, // 28: raftmq.v1.ListConsumerGroupsResponse.groups:type_name -> raftmq.v1.GroupListing
+	1,  // 29: raftmq.v1.GroupMember.assigned:type_name -> raftmq.v1.TopicPartitions
+	1,  // 30: raftmq.v1.GroupMember.revoking:type_name -> raftmq.v1.TopicPartitions
+	27, // 31: raftmq.v1.GroupMember.session_timeout:type_name -> google.protobuf.Duration
+	27, // 32: raftmq.v1.GroupMember.last_heard:type_name -> google.protobuf.Duration
+	33, // 33: raftmq.v1.GroupPartition.committed_at:type_name -> google.protobuf.Timestamp
+	27, // 34: raftmq.v1.GroupPartition.lag_time:type_name -> google.protobuf.Duration
+	28, // 35: raftmq.v1.DescribeConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
+	0,  // 36: raftmq.v1.DescribeConsumerGroupResponse.assignor:type_name -> raftmq.v1.Assignor
+	17, // 37: raftmq.v1.DescribeConsumerGroupResponse.members:type_name -> raftmq.v1.GroupMember
+	18, // 38: raftmq.v1.DescribeConsumerGroupResponse.partitions:type_name -> raftmq.v1.GroupPartition
+	1,  // 39: raftmq.v1.ResetOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
+	33, // 40: raftmq.v1.ResetOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
+	28, // 41: raftmq.v1.ResetOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 42: raftmq.v1.ResetOffsetsResponse.offsets:type_name -> raftmq.v1.ResetOffset
+	1,  // 43: raftmq.v1.DeleteOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
+	28, // 44: raftmq.v1.DeleteOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	28, // 45: raftmq.v1.DeleteConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
+	2,  // 46: raftmq.v1.Groups.Heartbeat:input_type -> raftmq.v1.HeartbeatRequest
+	4,  // 47: raftmq.v1.Groups.Poll:input_type -> raftmq.v1.PollRequest
+	7,  // 48: raftmq.v1.Groups.CommitOffsets:input_type -> raftmq.v1.CommitOffsetsRequest
+	10, // 49: raftmq.v1.Groups.FetchOffsets:input_type -> raftmq.v1.FetchOffsetsRequest
+	13, // 50: raftmq.v1.Groups.ListConsumerGroups:input_type -> raftmq.v1.ListConsumerGroupsRequest
+	16, // 51: raftmq.v1.Groups.DescribeConsumerGroup:input_type -> raftmq.v1.DescribeConsumerGroupRequest
+	20, // 52: raftmq.v1.Groups.ResetOffsets:input_type -> raftmq.v1.ResetOffsetsRequest
+	23, // 53: raftmq.v1.Groups.DeleteOffsets:input_type -> raftmq.v1.DeleteOffsetsRequest
+	25, // 54: raftmq.v1.Groups.DeleteConsumerGroup:input_type -> raftmq.v1.DeleteConsumerGroupRequest
+	3,  // 55: raftmq.v1.Groups.Heartbeat:output_type -> raftmq.v1.HeartbeatResponse
+	5,  // 56: raftmq.v1.Groups.Poll:output_type -> raftmq.v1.PollResponse
+	9,  // 57: raftmq.v1.Groups.CommitOffsets:output_type -> raftmq.v1.CommitOffsetsResponse
+	12, // 58: raftmq.v1.Groups.FetchOffsets:output_type -> raftmq.v1.FetchOffsetsResponse
+	15, // 59: raftmq.v1.Groups.ListConsumerGroups:output_type -> raftmq.v1.ListConsumerGroupsResponse
+	19, // 60: raftmq.v1.Groups.DescribeConsumerGroup:output_type -> raftmq.v1.DescribeConsumerGroupResponse
+	22, // 61: raftmq.v1.Groups.ResetOffsets:output_type -> raftmq.v1.ResetOffsetsResponse
+	24, // 62: raftmq.v1.Groups.DeleteOffsets:output_type -> raftmq.v1.DeleteOffsetsResponse
+	26, // 63: raftmq.v1.Groups.DeleteConsumerGroup:output_type -> raftmq.v1.DeleteConsumerGroupResponse
+	55, // [55:64] is the sub-list for method output_type
+	46, // [46:55] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_groups_proto_init() }

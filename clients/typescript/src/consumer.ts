@@ -119,12 +119,15 @@ export class Consumer {
         poller.rewind({ ...next, offset });
         return;
       }
+      this.#member.processingSince = now;
       try {
         await this.#handler(messages.slice(first, first + this.#batchSize), session.signal);
       } catch (error) {
         this.#member.warn("the handler failed", { topic, partition, offset: `${offset}`, error });
         if (session.signal.aborted) return; // the handler gave up because the session was lost
         throw error;
+      } finally {
+        this.#member.processingSince = undefined;
       }
       const after = messages[first + this.#batchSize]?.offset ?? next.offset;
       committer.advance(key, { topic, topicId, partition, offset: after });

@@ -40,6 +40,8 @@ export class Member {
   readonly groups: Stub<typeof Groups, RetryPolicy>;
   readonly warn: Warn;
   readonly running: AbortSignal;
+  /** When the running handler was called. Heartbeats report its duration, so that a hung member is evicted. */
+  processingSince: number | undefined;
   readonly #settings: Settings;
   #current: Assignment;
   #polled: TopicPartitions[] = [];
@@ -89,6 +91,7 @@ export class Member {
   async #sendHeartbeat(signal: AbortSignal): Promise<void> {
     const { topics, sessionTimeoutMs } = this.#settings;
     const { identity, partitions, session } = this.#current;
+    const now = performance.now();
     const request = {
       ...identity,
       topics: [...topics],
@@ -97,6 +100,7 @@ export class Member {
       maxWait: durationFromMs(HEARTBEAT_WAIT_MS),
       sessionTimeout: durationFromMs(sessionTimeoutMs),
       rebalanceTimeout: durationFromMs(REBALANCE_TIMEOUT_MS),
+      processingTime: durationFromMs(Math.floor(now - (this.processingSince ?? now))),
     };
     const { memberEpoch, assigned } = await this.groups.heartbeat(request, keepAlivePolicy(sessionTimeoutMs, signal));
     const isSame = memberEpoch === identity.memberEpoch && isDeepStrictEqual(assigned, partitions);

@@ -1,7 +1,10 @@
 import assert from "node:assert/strict";
-import { once } from "node:events";
+import { EventEmitter, once } from "node:events";
 import { describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
+import type { DescService } from "@bufbuild/protobuf";
+import type { Connection } from "../src/connection.js";
+import { Consumer } from "../src/consumer.js";
 import { Broker } from "../src/gen/raftmq/v1/broker_pb.js";
 import { Groups } from "../src/gen/raftmq/v1/groups_pb.js";
 import { Transactions } from "../src/gen/raftmq/v1/transactions_pb.js";
@@ -19,6 +22,27 @@ async function committed(client: Client, group: string, offset: bigint): Promise
 }
 
 describe("a member", { ...needsCluster, concurrency: true }, () => {
+  test("reports in its heartbeats how long its handler has been running", async (t) => {
+    const client = await open(t);
+    const [topic, stop, groups] = [await fill(client, "a"), new AbortController(), client.stub(Groups)];
+    const heartbeats = new EventEmitter();
+    const heartbeat: typeof groups.heartbeat = (request, options) => {
+      heartbeats.emit(request.processingTime?.nanos || request.processingTime?.seconds ? "busy" : "idle");
+      return groups.heartbeat(request, options);
+    };
+    const connection = {
+      stub: (service: DescService) => (service === Groups ? { ...groups, heartbeat } : client.stub(service)),
+      warner: () => () => {},
+    } as unknown as Connection;
+    const wasBusy = once(heartbeats, "busy");
+    const options = { topics: [topic], group: topic, signal: stop.signal };
+    const consuming = new Consumer(connection, options, async () => void (await wasBusy)).run();
+    await wasBusy;
+    await once(heartbeats, "idle");
+    stop.abort();
+    await consuming;
+  });
+
   test("starts a new group at the end, and commits past aborted records", async (t) => {
     const client = await open(t);
     const [topic, stop] = [await fill(client, "a", "b"), new AbortController()];

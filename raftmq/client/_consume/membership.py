@@ -155,6 +155,8 @@ class Membership:
         self.new_id: Callable[[], str] = lambda: uuid.uuid4().hex
         self.member_id = self.new_id()
         self.epoch = 0
+        self.processing_since: float | None = None
+        """The event loop time at which the application got the record or batch that it is still processing."""
         self._calls = calls
         self._settings = settings
         self._owner = owner
@@ -316,6 +318,8 @@ class Membership:
         except RaftmqError as error:
             if not error.retriable:
                 raise
+            if error.field == "processing_time" and self.is_valid:
+                _log.warning("group %s: %s", self._calls.group, error.message)
             self._check_expiry()
             pause_s = max(RETRY_MS, error.retry_after_ms) / 1000
             self._heartbeat_ended_at = loop.time() + pause_s
@@ -359,6 +363,9 @@ class Membership:
             instance_id=settings.instance_id,
             owned=assignment_to_proto({*self._assigned.items(), *self._owner._partitions_in_use().items()}),
         )
+        if self.processing_since is not None:
+            processing_s = asyncio.get_running_loop().time() - self.processing_since
+            request.processing_time.FromMilliseconds(int(processing_s * 1000))
         if self.epoch == 0:
             request.topics.extend(settings.topics)
             request.rack = settings.rack

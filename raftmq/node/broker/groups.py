@@ -56,6 +56,7 @@ REBALANCE_DEFAULT_MS = 60_000
 _TIMEOUT_MIN_MS = 1_000
 _TIMEOUT_MAX_MS = 3_600_000
 WAIT_MAX_MS = 60_000
+HUNG_RETRY_MS = 1_000
 
 
 def validate_group_name(name: str) -> str:
@@ -256,8 +257,9 @@ DOUBT_RETRY_MS = 20
 class GroupService:
     """The methods of ``raftmq.v1.Groups`` that members call; see ``GroupAdminService`` for the others."""
 
-    def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
+    def __init__(self, view: MetadataView, coordinator: Coordinator, consumer_timeout_ms: int) -> None:
         self._view = view
+        self._consumer_timeout_ms = consumer_timeout_ms
         self._coordinator = coordinator
         self._topic_creation_task: asyncio.Task[None] | None = None
 
@@ -313,6 +315,7 @@ class GroupService:
         self, request: groups_pb2.HeartbeatRequest, context: CallContext
     ) -> groups_pb2.HeartbeatResponse:
         at = self.coordinator_of(request.group, create=True)
+        self._reject_hung_member(at, request)
         ids = self._topic_ids_by_name(at, request)
         if not self._view.controller.is_current():
             expect_known_topics(request, ids)
@@ -334,6 +337,24 @@ class GroupService:
         response.heartbeat_interval.FromMilliseconds(interval_ms if standing.is_settled else PENDING_INTERVAL_MS)
         response.session_timeout.FromMilliseconds(standing.session_timeout_ms)
         return response
+
+    def _reject_hung_member(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> None:
+        """Raise NotReady if a member has exceeded the consumer timeout, and another could take its partitions.
+
+        The member is not removed at once, because it may use its partitions until its session expires.
+        """
+        processing_ms = read_duration_ms(request, "processing_time", 0, low=0, high=2**53)
+        if request.leave or not 0 < self._consumer_timeout_ms <= processing_ms:
+            return
+        group = self._coordinator.machine(at).groups.get(request.group)
+        if group is not None and any(member_id != request.member_id for member_id in group.members):
+            raise NotReady(
+                f"the member has been processing one record or batch for {processing_ms} ms, but "
+                f"timeouts.consumer_timeout_ms is {self._consumer_timeout_ms}: its partitions go to other members, "
+                "and it can rejoin when it has finished",
+                field="processing_time",
+                retry_after_ms=HUNG_RETRY_MS,
+            )
 
     def _topic_ids_by_name(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
         """Return the ids of the member's topics by name.

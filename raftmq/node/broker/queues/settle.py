@@ -142,8 +142,7 @@ class SettleMethods:
         if isinstance(request, queue_pb2.ExtendRequest):
             lease_ms = lease_ms_of(request, record.settings.lease_ms)
             extend = ExtendRequest(tokens, lease_ms, timeout_ms, request.alone)
-            # The AMQP front end has its own timeout, and `alone` sets an explicit deadline, as SQS clients do.
-            is_exempt = request.alone or context.caller.kind is CallerKind.NODE
+            is_exempt = context.caller.kind is CallerKind.NODE and not request.alone  # AMQP has its own timeout
             statuses, left_ms = await (
                 group.extend(extend) if is_exempt else self._consumer_timeout.extend(group, extend)
             )
