@@ -32,7 +32,7 @@ def jars(project: str) -> Path:
     pom = POMS / project / "pom.xml"
 
     def install(place: Path) -> None:
-        copy = ["dependency:copy-dependencies", "-DincludeScope=runtime", f"-DoutputDirectory={place}"]
+        copy = ["validate", "dependency:copy-dependencies", "-DincludeScope=runtime", f"-DoutputDirectory={place}"]
         fetch_or_skip([tool("mvn"), "--quiet", "--batch-mode", f"--file={pom}", *copy], place)
 
     return _installed(project, pom.read_text(), install)
@@ -73,7 +73,7 @@ def _installed(name: str, asked: str, install: Callable[[Path], None]) -> Path:
     return place
 
 
-def java(version_min: int = 17) -> list[str]:
+def java(version_min: int = 25) -> list[str]:
     """The command of the first Java that is new enough: the default one, or one beside it."""
     others = sorted(str(path) for path in JAVA_HOMES.glob("*/bin/java"))
     for candidate in (shutil.which("java"), *others):

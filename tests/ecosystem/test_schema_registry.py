@@ -29,7 +29,7 @@ def apicurio(programs: Programs, cluster: LocalCluster) -> tuple[Program, str]:
     port, metrics_port = free_ports(2)
     place = installed.archive("io.apicurio:apicurio-registry-app:3.3.3:tar.gz:all")
     started = programs.start(
-        *(*installed.java(21), "-jar", place / "quarkus-run.jar"),
+        *(*installed.java(), "-jar", place / "quarkus-run.jar"),
         APICURIO_STORAGE_KIND="kafkasql",
         APICURIO_KAFKASQL_BOOTSTRAP_SERVERS=bootstrap(cluster),
         QUARKUS_HTTP_HOST="127.0.0.1",

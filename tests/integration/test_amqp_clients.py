@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from tests.integration.toolchains import copy_client, fetch_or_skip, run_build, tool
+from tests.integration.toolchains import copy_client, fetch_jars, fetch_or_skip, run_build, tool
 from tests.support.integration.amqp_clients import addresses, kill_first, told
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -63,8 +63,6 @@ async def test_java_and_spring_amqp_clients_survive_a_node_kill(
     cluster: LocalCluster, tmp_path: Path, client: str
 ) -> None:
     place = copy_client(client, tmp_path)
-    fetch_or_skip(
-        [tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place
-    )
+    fetch_jars(place)
     run_build([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
     await check_survives_node_kill(cluster, [tool("java"), "-cp", "libs/*:build", "Check"], place)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from tests.integration.toolchains import copy_client, fetch_or_skip, run_build, tool
+from tests.integration.toolchains import copy_client, fetch_jars, fetch_or_skip, run_build, tool
 from tests.support.integration.amqp_suites import CHECKOUTS, checkout, passed
 from tests.support.integration.kafka_suites import run
 
@@ -74,7 +74,7 @@ async def test_upstream_suite_of_pika_passes(cluster: LocalCluster, python: list
 async def test_upstream_suite_of_amqplib_passes(cluster: LocalCluster, tmp_path: Path) -> None:
     place = checkout("amqplib", tmp_path)
     fetch_or_skip([tool("npm"), "install", "--omit=dev", "--ignore-scripts", "--no-audit", "--no-fund"], place)
-    command = [tool("node"), "--test", "--test-timeout=120000", "test/channel_api.test.js"]
+    command = [tool("node"), "--test", "--test-reporter=tap", "--test-timeout=120000", "test/channel_api.test.js"]
     output = await run(command, place, URL=f"amqp://127.0.0.1:{port_of(cluster)}")
     print(output[-200:])
     assert "# fail 0" in output
@@ -109,9 +109,7 @@ async def test_upstream_suite_of_the_rabbitmq_java_client_passes(cluster: LocalC
     """
     sources = checkout("rabbitmq-java-client", tmp_path) / "src/test/java"
     place = copy_client("amqp-java-suite", tmp_path)
-    fetch_or_skip(
-        [tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place
-    )
+    fetch_jars(place)
     tests = sources / "com/rabbitmq/client/test"
     for file in (tests / "TestUtils.java", *tests.glob("functional/*.java")):
         initializer = f'{{ setHost("127.0.0.1"); setPort({port_of(cluster)}); }}'

@@ -14,7 +14,7 @@ from confluent_kafka import AcknowledgeType, Message, Producer
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.settings import QueueSettings
-from tests.integration.toolchains import copy_client, fetch_or_skip, run_build, tool
+from tests.integration.toolchains import copy_client, fetch_jars, run_build, tool
 from tests.integration.workload import until
 from tests.support.integration.kafka import (
     WAIT_S,
@@ -91,9 +91,7 @@ async def test_spring_share_container_accepts_releases_and_rejects_records(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     place = copy_client("kafka-spring", tmp_path)
-    fetch_or_skip(
-        [tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place
-    )
+    fetch_jars(place)
     run_build([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
 
     async def is_settled() -> bool:

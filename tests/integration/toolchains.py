@@ -48,6 +48,12 @@ def fetch_or_skip(command: Sequence[str], directory: Path, **variables: str) -> 
         pytest.skip(f"{' '.join(command[:2])}: {ended.stderr.strip()[-300:]}")
 
 
+def fetch_jars(project: Path) -> None:
+    """Copy the dependencies of a Maven project into its folder libs."""
+    goals = ["validate", "dependency:copy-dependencies"]
+    fetch_or_skip([tool("mvn"), "--quiet", "--batch-mode", *goals, "-DoutputDirectory=libs"], project)
+
+
 def run_build(command: Sequence[str], directory: Path, **variables: str) -> None:
     """Run a build command whose dependencies are present, so that a failure is the program's fault."""
     subprocess.run(command, cwd=directory, env={**os.environ, **variables}, check=True)

@@ -20,7 +20,7 @@ const FAST_MS = 1_000;
  */
 const MAX_BATCH_SPAN_MS = 1_000;
 
-/** `compress` returns one frame of the codec, as `zlib.zstdCompressSync` does from Node.js 22.15 on. */
+/** `compress` returns one frame of the codec, as `zlib.zstdCompressSync` does. */
 export type Compression = { codec: "zstd" | "lz4"; compress(data: Buffer): Uint8Array };
 
 /** Says where a record is stored. */

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
 import { describe, test } from "node:test";
 import { setTimeout } from "node:timers/promises";
+import { zstdCompressSync } from "node:zlib";
 import { Admin } from "../src/gen/raftmq/v1/admin_pb.js";
 import { Broker } from "../src/gen/raftmq/v1/broker_pb.js";
 import { Queue } from "../src/gen/raftmq/v1/queue_pb.js";
@@ -10,22 +11,6 @@ import { type Message, optionsFromEnv } from "../src/index.js";
 import { createTopic, fill, logRecorder, needsCluster, open, proxy, stored } from "./cluster.js";
 
 const succeeds = (work: Promise<unknown>) => Promise.allSettled([work]).then(([{ status }]) => status === "fulfilled");
-
-/** Returns a zstd frame for data that ends with many equal bytes: one raw block, and one that repeats a byte. */
-function compressTail(data: Buffer): Buffer {
-  const rawSize = data.findLastIndex((byte) => byte !== data.at(-1)) + 1;
-  const frameHeader = Buffer.from("28b52ffda000000000", "hex");
-  frameHeader.writeUInt32LE(data.length, 5);
-  const blockHeader = (bits: number) => Buffer.from([bits, bits >> 8, bits >> 16]);
-  const repeated = blockHeader(((data.length - rawSize) << 3) | 0b011);
-  return Buffer.concat([
-    frameHeader,
-    blockHeader(rawSize << 3),
-    data.subarray(0, rawSize),
-    repeated,
-    data.subarray(-1),
-  ]);
-}
 
 describe("a producer", { ...needsCluster, concurrency: true }, () => {
   test("fails every flush that has waited for a failed record", async (t) => {
@@ -110,7 +95,7 @@ describe("a producer", { ...needsCluster, concurrency: true }, () => {
   test("compresses its batches", async (t) => {
     const client = await open(t);
     const [topic, value] = [await createTopic(client, { partitions: 1 }), "x".repeat(5_000)];
-    const producer = await client.producer(topic, { compression: { codec: "zstd", compress: compressTail } });
+    const producer = await client.producer(topic, { compression: { codec: "zstd", compress: zstdCompressSync } });
     await producer.send({ value });
     const { batches } = await client.stub(Broker).fetch({ topic, partition: 0, offset: 0n });
     assert.deepEqual([batches[0]?.header?.codec, await stored(client, topic)], [Codec.ZSTD, [value]]);

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http2";
+import { createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { describe, test } from "node:test";
 import { Admin } from "../src/gen/raftmq/v1/admin_pb.js";
@@ -32,7 +32,7 @@ describe("a client", { ...needsCluster, concurrency: true }, () => {
 
 test("a proxy's 404 is retried, and its 413 is not", async (t) => {
   const statuses = [404, 413];
-  const server = createServer().on("stream", (stream) => {
+  const server = createServer().on("stream", (stream: ServerHttp2Stream) => {
     stream.on("error", () => {}).respond({ ":status": statuses.shift() }, { endStream: true });
   });
   await once(server.listen(0, "127.0.0.1"), "listening");

@@ -1,4 +1,4 @@
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(client CXX)
 
 set(RAFTMQ_PROTO ${CMAKE_SOURCE_DIR}/../../../proto CACHE PATH "Where raftmq/v1 is")
@@ -20,6 +20,6 @@ foreach(name types broker queue groups)
 endforeach()
 
 add_executable(client main.cc ${stubs})
-target_compile_features(client PRIVATE cxx_std_20)
+target_compile_features(client PRIVATE cxx_std_23)
 target_include_directories(client PRIVATE ${CMAKE_BINARY_DIR})
 target_link_libraries(client gRPC::grpc++ absl::strings zstd::libzstd_shared)

@@ -1,6 +1,15 @@
 // A table whose rows can be sorted and opened.
 
-import { getCoreRowModel, getSortedRowModel, type SortingState, useReactTable } from "@tanstack/react-table";
+import {
+  createSortedRowModel,
+  type RowData,
+  rowSortingFeature,
+  type SortingState,
+  sortFn_alphanumeric,
+  sortFn_text,
+  tableFeatures,
+  useTable,
+} from "@tanstack/react-table";
 import { type MouseEvent, type ReactNode, useMemo, useState } from "react";
 import { Link } from "react-router";
 
@@ -29,6 +38,12 @@ interface Props<Row> {
   sorted?: { by: SortingState; set: (by: SortingState) => void };
 }
 
+const features = tableFeatures({
+  rowSortingFeature,
+  sortedRowModel: createSortedRowModel(),
+  sortFns: { alphanumeric: sortFn_alphanumeric, text: sortFn_text },
+});
+
 function follow(event: MouseEvent<HTMLElement>) {
   const isOnControl = event.target instanceof Element && event.target.closest("a, button");
   if (isOnControl || !getSelection()?.isCollapsed) return;
@@ -37,7 +52,7 @@ function follow(event: MouseEvent<HTMLElement>) {
   link?.click();
 }
 
-export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props<Row>) {
+export function Table<Row extends RowData>({ label, columns, rows, id, to, open, sorted }: Props<Row>) {
   const [own, setOwn] = useState<SortingState>([]);
   const sorting = sorted?.by ?? own;
   const definitions = useMemo(
@@ -50,7 +65,8 @@ export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props
       })),
     [columns],
   );
-  const table = useReactTable({
+  const table = useTable({
+    features,
     data: rows,
     columns: definitions,
     state: { sorting },
@@ -59,8 +75,6 @@ export function Table<Row>({ label, columns, rows, id, to, open, sorted }: Props
     enableSortingRemoval: false,
     autoResetAll: false,
     getRowId: id,
-    getCoreRowModel: getCoreRowModel(),
-    getSortedRowModel: getSortedRowModel(),
   });
   const shown = table.getRowModel().rows;
   const tabStop = shown.find((row) => row.id === open) ?? shown[0]; // the arrow keys reach the other rows
