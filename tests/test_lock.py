@@ -31,6 +31,7 @@ def test_every_dependency_is_locked_to_a_version_that_it_allows() -> None:
 
 
 @pytest.mark.parametrize("file", ["README.md", "CONTRIBUTING.md", "Makefile", "docs/learn/tutorial.md"])
-def test_documents_name_the_python_versions_that_the_package_allows(file: str) -> None:
-    allowed = list(SpecifierSet(PROJECT["requires-python"]).filter(f"3.{minor}" for minor in range(100)))
-    assert f"Python {allowed[0]} to {allowed[-1]}" in " ".join((ROOT / file).read_text("utf-8").split())
+def test_documents_name_the_python_version_that_the_package_allows(file: str) -> None:
+    [allowed] = SpecifierSet(PROJECT["requires-python"]).filter(f"3.{minor}" for minor in range(100))
+    assert (ROOT / ".python-version").read_text().strip() == allowed
+    assert f"Python {allowed}" in " ".join((ROOT / file).read_text("utf-8").split())
