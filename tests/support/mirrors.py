@@ -43,6 +43,11 @@ async def mirroring(
 
 async def differences(client: Client, topic: str) -> list[str]:
     """Wait as a promotion of `topic` does, and return the kind of each difference."""
+
+    async def is_created() -> bool:
+        return any(one.name == topic for one in await client.admin.list_topics())
+
+    await until(is_created)
     topics, is_confirmed, _ = await wait_for_mirror(Destination(client), [topic], 120)
     assert is_confirmed
     return [one.kind for one in findings_of(topics) if not one.is_limit]
