@@ -15,9 +15,9 @@ PACKAGE = Path(__file__).parent.parent / "raftmq"
 
 PEER_METHODS = {
     "amqp": "Call Put Tell",
-    "controller": "AllocateProducerIds ChangeGroup CreateGroupsTopic CreateTransactionsTopic EnsureQueueGroup "
-    "EnsureSecret EnsureSessionKey ImageVersion InspectGroup MeasureNode ReadSessionKey RecordDefinitions "
-    "RegisterNode RegisterProcess ReportAclEnforcement SetShareGroup UnusedFor WitnessEpoch",
+    "controller": "AllocateProducerIds AwaitImage ChangeGroup CreateGroupsTopic CreateTransactionsTopic "
+    "EnsureQueueGroup EnsureSecret EnsureSessionKey ImageVersion InspectGroup MeasureNode ReadSessionKey "
+    "RecordDefinitions RegisterNode RegisterProcess ReportAclEnforcement SetShareGroup UnusedFor WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
     "queues": "Watch",
     "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies VerifyReplica",

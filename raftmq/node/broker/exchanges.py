@@ -478,14 +478,16 @@ class ExchangeService:
     async def _commit_or_preview_change(
         self, decide: Decide, context: CallContext, *, validate_only: bool = False
     ) -> MetadataImage:
-        """Commit a metadata change through the controller, and return the new metadata.
+        """Commit a metadata change through the controller, and return the new metadata once other nodes route by it.
 
         With `validate_only`, only preview it.
         """
         if validate_only:
             return self._view.controller.preview(decide)
         await self._view.decide(decide, context)
-        return self._view.image
+        image = self._view.image
+        await self._view.controller.wait_for_propagation(context.remaining_ms // 2)
+        return image
 
 
 def _parse_exchange_kind(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:

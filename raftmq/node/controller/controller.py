@@ -21,6 +21,7 @@ from typing import Self
 import structlog
 from google.protobuf.empty_pb2 import Empty
 
+from raftmq.common.gathering import gather_results
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import ClusterConfig
@@ -91,6 +92,9 @@ class _MetadataVersion(int):
 
 
 IMAGE_VERSION = PeerMethod("raftmq.controller/ImageVersion", Empty, _MetadataVersion)
+AWAIT_IMAGE = PeerMethod("raftmq.controller/AwaitImage", _MetadataVersion, Empty)
+PROPAGATION_MS = 2_000
+"""How long a change waits for a node to apply it. A node that has been silent for as long is not waited for."""
 
 
 class Controller:
@@ -145,6 +149,7 @@ class Controller:
             SET_SHARE_GROUP.handled_by(partial(handle_set_share_group, self)),
             RECORD_DEFINITIONS.handled_by(partial(handle_record_definitions, self)),
             IMAGE_VERSION.handled_by(self._handle_image_version),
+            AWAIT_IMAGE.handled_by(self._handle_await_image),
             ENSURE_SECRET.handled_by(self._handle_ensure_secret),
             *(
                 method.handled_by(partial(self._handle_internal_topic, kind))
@@ -512,6 +517,25 @@ class Controller:
                     await self.change()
                 return True
         return False
+
+    async def wait_for_propagation(self, timeout_ms: int) -> None:
+        """Wait until all reachable nodes have applied this node's current metadata, or for `timeout_ms`."""
+        image = self.image
+        if image.cluster_version < feature_gates.AWAITED_METADATA or timeout_ms <= 0:
+            return
+        version = _MetadataVersion(image.version)
+        await gather_results(
+            AWAIT_IMAGE.call(partial(self._forward, number), version, min(timeout_ms, PROPAGATION_MS))
+            for number, node in sorted(image.nodes.items())
+            if number != self.node_id and not node.fenced and not self._replicas.has_lost(number, PROPAGATION_MS)
+        )
+
+    async def _handle_await_image(self, version: _MetadataVersion, timeout_ms: int) -> Empty:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1000):
+                while self.image.version < version:
+                    await self.change()
+        return Empty()
 
     async def require_signed_headers(self, now_ms: int, timeout_ms: int) -> None:
         """Make signed record headers (seals) mandatory in a cluster with TLS, once all nodes support them.

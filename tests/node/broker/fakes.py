@@ -398,6 +398,9 @@ class FakeCluster:
     async def catch_up(self, timeout_ms: int) -> None:
         pass
 
+    async def wait_for_propagation(self, timeout_ms: int) -> None:
+        pass
+
     async def ensure_secret(self, timeout_ms: int) -> None:
         await self.decide(lambda image: set_cluster_secret(image, b"secret"), timeout_ms)
 
