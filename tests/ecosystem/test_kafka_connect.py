@@ -7,7 +7,7 @@ import json
 from collections import Counter
 from functools import partial
 from pathlib import Path
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 from urllib.request import Request, urlopen
 
 import pytest
@@ -67,6 +67,8 @@ class Worker:
                 return json.load(answer)
         except (URLError, TimeoutError, ConnectionError) as error:
             print(f"{path}: {error}")
+            if isinstance(error, HTTPError):
+                error.close()
             return None
 
 
