@@ -191,8 +191,8 @@ class TopicSettings(_WithDepth):
     )
     keeps_unfinished: bool = setting(
         False, BOOL, since=17,
-        help="Whether `retention_ms` spares the messages that a queue has not finished. It is on while the topic has "
-        "the cluster's default retention.",
+        help="Whether `retention_ms` spares the messages that a queue has not finished. A topic that is created with "
+        "the cluster's default retention has it.",
     )  # fmt: skip
 
     @property

@@ -449,7 +449,6 @@ class AlterTopicRequest(_message.Message):
     """Turning this off stops uploads. Records in the object store stay readable."""
     local_retention_bytes: _builtins.int
     keeps_unfinished: _builtins.bool
-    """If this is unset, a change of `retention` turns it off."""
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
         """Shortening it removes records that are too old then; nothing brings them back."""

@@ -321,8 +321,8 @@ class QueueServicer:
 
     def SeekGroup(self, request, context):
         """Resets the group to an offset or a time. Its leases end. Parked messages before the position
-        stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-        FAILED_PRECONDITION.
+        stay, and so do later unfinished messages that have left the log. A partition with more than
+        20,000 of them reports FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -122,8 +122,8 @@ class QueueStub:
     """
     SeekGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]
     """Resets the group to an offset or a time. Its leases end. Parked messages before the position
-    stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-    FAILED_PRECONDITION.
+    stay, and so do later unfinished messages that have left the log. A partition with more than
+    20,000 of them reports FAILED_PRECONDITION.
     """
     ResumeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]
     """Closes the circuit breaker in every partition, before its pause is over."""
@@ -234,8 +234,8 @@ class QueueAsyncStub(QueueStub):
     """
     SeekGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]  # type: ignore[assignment]
     """Resets the group to an offset or a time. Its leases end. Parked messages before the position
-    stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-    FAILED_PRECONDITION.
+    stay, and so do later unfinished messages that have left the log. A partition with more than
+    20,000 of them reports FAILED_PRECONDITION.
     """
     ResumeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]  # type: ignore[assignment]
     """Closes the circuit breaker in every partition, before its pause is over."""
@@ -451,8 +451,8 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.SeekGroupResponse, _abc.Awaitable[_queue_pb2.SeekGroupResponse]]:
         """Resets the group to an offset or a time. Its leases end. Parked messages before the position
-        stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-        FAILED_PRECONDITION.
+        stay, and so do later unfinished messages that have left the log. A partition with more than
+        20,000 of them reports FAILED_PRECONDITION.
         """
 
     @_abc_1.abstractmethod

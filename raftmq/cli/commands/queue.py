@@ -189,8 +189,8 @@ def _group_change(topic: str, group: str, changes: dict[str, Any]) -> dict[str, 
 def _warn_of_retention(name: str, changes: dict[str, Any]) -> None:
     if changes.get("retention") == "delete_on_ack":
         output.print_notice(
-            f"unless {name} is compacted, messages are removed once all its queue groups have acknowledged them, even "
-            "if consumer groups have not read them; retention=all_groups waits for those, too"
+            f"unless {name} is compacted, messages are removed once all its queue groups have acknowledged them and "
+            "running consumer groups have read them; retention=all_groups also waits for groups without members"
         )
 
 
@@ -568,7 +568,7 @@ def seek(
 ) -> Work:
     """Make a queue group deliver from a given offset or time. This ends its leases.
 
-    Dead letters from before the position stay, and later ones are delivered again.
+    Dead letters from before the position stay.
 
     Asks for confirmation unless --yes is given.
     """

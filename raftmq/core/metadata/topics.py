@@ -257,8 +257,6 @@ def alter_topic(
             field="replication_factor",
         )
     changes: dict[str, Any] = {**request.changes}
-    if changes.get("retention_ms", topic.settings.retention_ms) != topic.settings.retention_ms:
-        changes.setdefault("keeps_unfinished", False)  # it is no longer the default, but somebody's choice
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     if "min_in_sync_replicas" in changes and "kafka_settings" not in changes:
         settings = drop_stale_requested_value(settings, changes["min_in_sync_replicas"])

@@ -75,7 +75,7 @@ TIER_VERSION = 13
 SHARE_VERSION = 14
 """Queue commands that configure a share group. They follow only from the setting `kind`, of cluster version 16."""
 WHOLE_LOG_VERSION = 15
-"""Queue commands that need ``queues.settings.WHOLE_LOG_RULES`` or keep dead letters in a seek, and deduplication
+"""Queue commands that need ``queues.settings.WHOLE_LOG_RULES`` or keep records in a seek, and deduplication
 windows that count only generated ids. Allowed from cluster version 17 on.
 """
 NEWEST_VERSION = WHOLE_LOG_VERSION
@@ -246,7 +246,7 @@ def _version_of_op(op: QueueOp) -> int:
             return _version_of_settings(op.settings)
         case Sweep():
             return DUE_VERSION if op.keep_bytes or op.due_by_ms else SWEEP_VERSION
-        case Seek(keeps_dead_letters=True):
+        case Seek(keeps_records=True):
             return WHOLE_LOG_VERSION
         case Seek():
             return DUE_VERSION if op.forgets_ids else QUEUE_VERSION

@@ -702,22 +702,24 @@ class QueueSeek(_message.Message):
 
     OFFSET_FIELD_NUMBER: _builtins.int
     FORGETS_IDS_FIELD_NUMBER: _builtins.int
-    KEEPS_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    KEEPS_RECORDS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     forgets_ids: _builtins.bool
     """From command version 10 on. The partition forgets the ids of the records before the new position."""
-    keeps_dead_letters: _builtins.bool
-    """From command version 15 on. The dead letters before the new position stay."""
+    keeps_records: _builtins.bool
+    """From command version 15 on. The dead letters before `offset` stay, and so do the open
+    records after it that have left the log.
+    """
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         forgets_ids: _builtins.bool = ...,
-        keeps_dead_letters: _builtins.bool = ...,
+        keeps_records: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgets_ids", b"forgets_ids", "keeps_dead_letters", b"keeps_dead_letters", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgets_ids", b"forgets_ids", "keeps_records", b"keeps_records", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -270,6 +270,7 @@ class LogMaintenance:
     def on_leadership_began(self, group_id: GroupId) -> None:
         """Record that this node has begun to lead the Raft group."""
         self._changed.add(group_id)
+        self.member_holds.forget(group_id)
         if group_id in self._dedup_windows:
             self._dedup_windows_to_check.add(group_id)
 
@@ -356,7 +357,7 @@ class LogMaintenance:
         done_below = self.consumed_positions.acknowledged_below(replica.id, now)
         if queues is None or done_below is None or queues.retains_for_all_groups():
             return False
-        released_below = self.member_holds.deletable_below(replica.id, done_below)
+        released_below = self.member_holds.deletable_below(replica.id, queues, done_below, now)
         if done_below <= max(replica.machine.log_start_offset, released_below):
             return False
         self.member_holds.request_release(replica.id, done_below)
@@ -427,13 +428,13 @@ class LogMaintenance:
         """
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         done_below = self.consumed_positions.acknowledged_below(replica.id, now)
-        if done_below is not None:
+        if queues and done_below is not None:
             kept_from: Offset | None
-            if queues and queues.retains_for_all_groups():
+            if queues.retains_for_all_groups():
                 agreed = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, done_below)
                 kept_from = agreed
             else:
-                agreed = self.member_holds.deletable_below(replica.id, done_below)
+                agreed = self.member_holds.deletable_below(replica.id, queues, done_below, now)
                 kept_from = self.consumed_positions.first_offset_to_keep(replica.id, now)
             done_below = max(_consumed_trim_offset(replica, agreed), replica.machine.log_start_offset)
             retention = replace(retention or Retention(), done_below=done_below, kept_from=kept_from)

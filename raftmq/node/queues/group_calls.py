@@ -121,6 +121,9 @@ class GroupCalls:
             return ReceiveResult(b"", 0, 0, [], leader.ready)
         answer: asyncio.Future[ReceiveLease | RaftmqError] = loop.create_future()
         arrived = self.driver.tick()
+        if leader.record.settings.is_share:
+            holds = self.driver.partitions.maintenance.member_holds
+            holds.note_share_fetch(self.driver.id, self.queue, Tick(arrived + request.wait_ms))
         respond = partial(_respond, answer)
         call = leader.receive(request, respond)
         timers = [loop.call_later(request.timeout_ms / 1000, _time_out, answer)]

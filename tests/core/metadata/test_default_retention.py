@@ -37,15 +37,8 @@ def test_default_retention_skips_amqp_and_sqs_queues_compacted_topics_and_topics
     assert image.topics["orders"].settings.keeps_unfinished == (retention_ms == POLICY.retention_ms)
 
 
-@pytest.mark.parametrize(
-    ("changes", "keeps"),
-    [
-        ({"retention_ms": 1_000}, True),
-        ({"retention_ms": 5}, False),
-        ({"retention_ms": 5, "keeps_unfinished": True}, True),
-    ],
-)
-def test_only_the_choice_of_another_retention_gives_up_unfinished_messages(changes, keeps) -> None:
+@pytest.mark.parametrize(("changes", "keeps"), [({"retention_ms": 5}, True), ({"keeps_unfinished": False}, False)])
+def test_only_an_explicit_choice_gives_up_unfinished_messages(changes, keeps) -> None:
     image = cluster(3)
     image = replayed(image, create_topic(image, CreateTopic("orders"), POLICY))
     image = replayed(image, alter_topic(image, AlterTopic("orders", changes), POLICY))

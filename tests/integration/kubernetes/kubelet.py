@@ -57,7 +57,8 @@ def api(path: str, method: str = "GET", body: object = None) -> Any:
         with urlopen(Request(f"https://{GATEWAY}:6443{path}", data, headers, method=method), context=API_TLS) as answer:
             return json.load(answer)
     except HTTPError as error:
-        raise (Missing(path) if error.code == 404 else OSError(error.read().decode())) from None
+        with error:
+            raise (Missing(path) if error.code == 404 else OSError(error.read().decode())) from None
 
 
 def now() -> str:

@@ -83,7 +83,7 @@ def queue() -> Iterator[Queue]:
         yield cluster
 
 
-def test_delete_records_discards_undelivered_queue_messages_but_keeps_dead_letters(queue: Queue) -> None:
+def test_delete_records_discards_undelivered_queue_messages_but_keeps_records(queue: Queue) -> None:
     queue.park([b"parked"])
     queue.produce(queue.lead, b"ready")
     assert delete(queue, 2) == 2

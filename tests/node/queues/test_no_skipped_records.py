@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
 from itertools import count
 
 import pytest
@@ -205,3 +206,35 @@ def test_chosen_ids_and_processed_keys_last_for_the_window_whatever_the_counts(r
 
     groups = {"work": QueueSettings(processed_keys_max=2)}
     run(scenario, message_id_window_count=2, message_id_window_ms=10_000, queue_groups=groups)
+
+
+@pytest.mark.parametrize("position", ["earliest", 0, datetime.fromtimestamp(1, UTC)], ids=str)
+def test_seek_back_keeps_the_unfinished_messages_that_have_left_the_log(run, position) -> None:
+    async def scenario(client, topic):
+        async with client.producer(topic) as producer:
+            await producer.send(b"0", deliver_at_ms=client.time_ms() + 100_000)
+        await send(client, topic, 1, 2)
+        assert await take(client, topic, 1, verdict=None) == [1]
+        assert await take(client, topic) == [2]
+        await asyncio.sleep(MAINTAINED_S)
+        assert await log_start(client, topic) == 3
+        await client.queues.seek(topic, "work", position)
+        assert await take(client, topic) == [1]
+        await asyncio.sleep(100)
+        assert await take(client, topic) == [0]
+
+    run(scenario, queue_groups={"work": QueueSettings(retention="delete_on_ack", lease_ms=90_000)})
+
+
+def test_delete_on_ack_waits_for_a_share_group_only_while_it_fetches(run) -> None:
+    async def scenario(client, topic):
+        await send(client, topic, *range(5))
+        assert len(await take(client, topic)) == 5
+        for number in range(3):
+            assert await take(client, topic, 1, group="audit") == [number]
+            await asyncio.sleep(MAINTAINED_S)
+        assert await log_start(client, topic) == 3
+        await asyncio.sleep(2 * MAINTAINED_S)
+        assert await log_start(client, topic) == 5
+
+    run(scenario, queue_groups={"work": QueueSettings(retention="delete_on_ack"), "audit": QueueSettings(kind="share")})

@@ -112,8 +112,8 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
         case ChangeLeaseDeadline(group, lease, secret, offsets, lease_ms):
             retime = queues_pb2.QueueRetime(lease=lease, secret=secret, offsets=offsets, lease_ms=lease_ms)
             return make(group=group, retime=retime)
-        case Seek(group, offset, forgets_ids, keeps_dead_letters):
-            seek = queues_pb2.QueueSeek(offset=offset, forgets_ids=forgets_ids, keeps_dead_letters=keeps_dead_letters)
+        case Seek(group, offset, forgets_ids, keeps_records):
+            seek = queues_pb2.QueueSeek(offset=offset, forgets_ids=forgets_ids, keeps_records=keeps_records)
             return make(group=group, seek=seek)
         case Resume(group):
             return make(group=group, resume=queues_pb2.QueueResume())
@@ -332,7 +332,7 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "retime": lambda group, message: ChangeLeaseDeadline(
         group, LeaseId(message.lease), message.secret, tuple(message.offsets), message.lease_ms
     ),
-    "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids, message.keeps_dead_letters),
+    "seek": lambda group, message: Seek(group, Offset(message.offset), message.forgets_ids, message.keeps_records),
     "resume": lambda group, _: Resume(group),
     "redrive": lambda group, message: Redrive(group, tuple(message.offsets)),
     "routed": _decode_routed,

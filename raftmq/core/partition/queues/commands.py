@@ -193,15 +193,15 @@ class Seek:
     """A command that restarts a queue group at `offset`, or at the nearest offset in the log.
 
     All leases end, and the idempotency keys of processed messages are forgotten. Settings and totals stay. The result
-    is SeekResult, or Rejected if there are too many dead letters to keep.
+    is SeekResult, or Rejected if there are too many records to keep.
     """
 
     group: QueueId
     offset: Offset
     forgets_ids: bool = False
     """Whether the partition also forgets the ids of the records before the new position (see ``message_ids``)."""
-    keeps_dead_letters: bool = False
-    """Whether the dead letters before the new position stay. All others are forgotten."""
+    keeps_records: bool = False
+    """Whether the dead letters before `offset` stay, and the open records after it that have left the log."""
 
 
 @frozen
@@ -422,7 +422,7 @@ class RejectReason(IntEnum):
     NOT_NEEDED = 6
     FENCED = 7
     """The transaction has already ended, or the previous transaction has not ended yet."""
-    TOO_MANY_DEAD_LETTERS = 8
+    TOO_MANY_TO_KEEP = 8
 
 
 @frozen

@@ -94,7 +94,7 @@ TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
     RecordState.CLOSED: (),
 }
 """The state changes that one op, or the passing of time, can cause. A ready or delayed record waits again when an
-earlier one of its key is redriven. A seek restarts the group, which keeps only earlier dead letters. In a mirrored
+earlier one of its key is redriven. A seek restarts the group, which keeps only some earlier records. In a mirrored
 topic, `AlignWithMirrorSource` may make any change.
 """
 
@@ -512,20 +512,25 @@ class QueueGroup:
         self.counters[how] += closed
         return closed
 
-    def adopt_dead_letters(self, former: QueueGroup, offsets: Sequence[int]) -> None:
-        """Give a group that a seek has just created the dead letters at the ascending `offsets` before its start.
+    def adopt_records(self, former: QueueGroup, offsets: Sequence[int], now: Now) -> None:
+        """Give a group that a seek has just created the open records at the ascending `offsets` before its start. Dead
+        letters stay so, and the others await delivery.
 
         It then starts at the first of them. The offsets between them count as hidden, so not as finished messages.
         """
         self.start = offsets[0]
         self.closed = self.counters[QueueCounter.HIDDEN] = self.frontier - self.start - len(offsets)
-        self.records.copy_from(former.records, offsets)
+        records = self.records
+        records.copy_from(former.records, offsets)
+        self.open.add_sorted(offsets)
         for offset in offsets:
-            dead_letter = former.parked.get(offset)
-            assert dead_letter is not None
-            self.open.add(offset)
-            self.parked.add(offset, dead_letter)
-            self.records.set(self.records.expires, offset, 0)  # it has no timer here, and a redrive would clear it
+            if (dead_letter := former.parked.get(offset)) is not None:
+                self.parked.add(offset, dead_letter)
+                records.set(records.expires, offset, 0)  # it has no timer here, and a redrive would clear it
+                continue
+            if records.expires[offset] > now.wall_ms:
+                self.expiries.add(records.expires[offset], offset)
+            self.admit(offset, now)
 
     def remove_dead_letter(self, offset: int, how: QueueCounter) -> None:
         """Permanently remove a dead letter from the queue group. It no longer blocks later records of its key, so key

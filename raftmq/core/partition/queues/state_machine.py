@@ -39,7 +39,7 @@ PAGED_MAX, ORPHANS_MAX = 2_048, 1_024
 number of orphans. Never change them: all replicas must stop at the same record.
 """
 KEPT_BY_SEEK_MAX = 20_000
-"""A seek is rejected if it would have to keep more dead letters. Never change it: all replicas must decide alike."""
+"""A seek is rejected if it would have to keep more records. Never change it: all replicas must decide alike."""
 REINDEXED_MAX = 2_048
 """A slice stops rebuilding a group's indexes after this many records."""
 _ALL = 1 << 62
@@ -595,10 +595,9 @@ class Queues:
 
     def _seek(self, op: commands.Seek, group: QueueGroup, bounds: LogBounds) -> QueueAnswer:
         offset = self._nearest_start(op.offset, group.settings, bounds)
-        earlier = takewhile(offset.__gt__, group.parked.offsets) if op.keeps_dead_letters else ()
-        kept = list(islice(earlier, KEPT_BY_SEEK_MAX + 1))
+        kept = list(islice(self._offsets_kept_by_seek(op, group, offset), KEPT_BY_SEEK_MAX + 1))
         if len(kept) > KEPT_BY_SEEK_MAX:
-            return Rejected(RejectReason.TOO_MANY_DEAD_LETTERS)
+            return Rejected(RejectReason.TOO_MANY_TO_KEEP)
         self._remove_group(op.group, group)
         recreated = QueueGroup(group.settings, offset, self.held)
         recreated.next_lease = group.next_lease
@@ -609,9 +608,17 @@ class Queues:
         recreated.dispatch.cursor = group.dispatch.cursor
         recreated.processed.total = group.processed.total
         if kept:
-            recreated.adopt_dead_letters(group, kept)
+            recreated.adopt_records(group, kept, self._now)
         self.groups[op.group] = recreated
         return commands.SeekResult(offset)
+
+    def _offsets_kept_by_seek(self, op: commands.Seek, group: QueueGroup, offset: Offset) -> Iterator[int]:
+        """Yield the dead letters before the position that `op` asks for, and then the open records from there to
+        `offset`, where the log begins. Those exist only as held copies, so the group could not read them again.
+        """
+        if op.keeps_records:
+            yield from takewhile(min(op.offset, offset).__gt__, group.parked.offsets)
+            yield from filter(self.held.__contains__, takewhile(offset.__gt__, group.open.offsets(op.offset)))
 
     def _holdable_from(self) -> Offset:
         """Return the first offset whose record may be held."""

@@ -301,13 +301,15 @@ class QueueAdminMethods:
         if request.forget_record_ids:
             self._view.expect_cluster_version(DUE_TIMES)
         offset = await self._resolve_seek_offset(request, partition, context)
-        keeps_dead_letters = self._view.image.cluster_version >= WHOLE_LOGS
-        op = Seek(QueueId(record.id), offset, request.forget_record_ids, keeps_dead_letters)
+        if request.HasField("appended_at") and offset <= group.driver.machine.log_start_offset:
+            offset = await group.driver.held.first_offset_since(0, offset, timestamp_ms(request, "appended_at") or 0)
+        keeps_records = self._view.image.cluster_version >= WHOLE_LOGS
+        op = Seek(QueueId(record.id), offset, request.forget_record_ids, keeps_records)
         answer = await group.execute(op, context.cap_to_remaining(LIMIT_MS))
-        if answer == Rejected(RejectReason.TOO_MANY_DEAD_LETTERS):
+        if answer == Rejected(RejectReason.TOO_MANY_TO_KEEP):
             raise PreconditionFailed(
-                f"partition {partition.partition} has more dead letters before this position than the "
-                f"{KEPT_BY_SEEK_MAX} that a seek can keep: redrive or drop them first",
+                f"partition {partition.partition} has more than the {KEPT_BY_SEEK_MAX} dead letters and unfinished "
+                "messages from before its log that a seek can keep: redrive, drop or purge them first",
                 field="group",
             )
         if not isinstance(answer, SeekResult):

@@ -63,7 +63,8 @@ def _topic_losses(counter: _Counter, before: TopicSettings, after: TopicSettings
     def is_narrower(name: str) -> bool:
         return _is_lower(getattr(after, name) * after.deletes, getattr(before, name) * before.deletes)
 
-    if is_narrower("retention_ms"):
+    stops_keeping = before.keeps_unfinished and not after.keeps_unfinished and after.retention_ms and after.deletes
+    if is_narrower("retention_ms") or stops_keeping:
         age = format_duration(after.retention_ms)
         yield f"Older records will be deleted permanently, once they are {age} old.", counter.records
     if is_narrower("retention_bytes"):

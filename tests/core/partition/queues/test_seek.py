@@ -25,7 +25,7 @@ def test_earlier_dead_letters_keep_their_state_and_their_copies_through_a_restar
     if is_paged:
         partition.page()
     partition.flush()
-    assert partition.ask(Seek(GROUP, 400, keeps_dead_letters=True)) == SeekResult(400)
+    assert partition.ask(Seek(GROUP, 400, keeps_records=True)) == SeekResult(400)
     partition.restart()
     group = partition.group
     assert (list(group.parked.offsets), list(group.held.offsets), group.frontier) == ([3, 300], [3], 400)
@@ -38,6 +38,6 @@ def test_earlier_dead_letters_keep_their_state_and_their_copies_through_a_restar
 def test_seek_that_would_have_to_keep_too_many_dead_letters_changes_nothing(monkeypatch) -> None:
     monkeypatch.setattr(state_machine, "KEPT_BY_SEEK_MAX", 2)
     partition = with_dead_letters(1, 2, 3)
-    assert partition.ask(Seek(GROUP, 4, keeps_dead_letters=True)) == Rejected(RejectReason.TOO_MANY_DEAD_LETTERS)
+    assert partition.ask(Seek(GROUP, 4, keeps_records=True)) == Rejected(RejectReason.TOO_MANY_TO_KEEP)
     assert (len(partition.group.parked.offsets), partition.group.frontier) == (3, 600)
-    assert partition.ask(Seek(GROUP, 3, keeps_dead_letters=True)) == SeekResult(3)
+    assert partition.ask(Seek(GROUP, 3, keeps_records=True)) == SeekResult(3)

@@ -379,7 +379,7 @@ async def test_share_release_or_reject_of_a_deleted_record_neither_redelivers_no
 
 
 @simulated
-async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead_letters(
+async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_records(
     cluster: FrontEndCluster,
 ) -> None:
     topic = await new_topic(cluster, 1, cleanup_policy="compact", max_compaction_lag_ms=1_000)
