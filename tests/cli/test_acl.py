@@ -106,3 +106,12 @@ async def test_revoking_everything_fails_while_rules_for_all_users_give_access(c
     assert (await client_command("user", "delete", "*")).code == REFUSED
     await client_command("acl", "deny", "intern", "all", "--exchange", "*")
     assert (await client_command("acl", "revoke", "intern", "--all")).code == OK
+
+
+async def test_revoking_fails_if_it_leaves_the_access_or_the_name_is_mistyped(client_command: Command) -> None:
+    await client_command("acl", "allow", "bob", "read", "--topic", "orders*")
+    result = await client_command("acl", "revoke", "bob", "read", "--topic", "orders")
+    assert (result.code, "bob still has read on topic orders" in result.err) == (FAILED, True)
+    result = await client_command("acl", "revoke", "Bob", "--all")
+    assert (result.code, "did you mean bob?" in result.err) == (REFUSED, True)
+    assert (await client_command("acl", "revoke", "bob", "read", "--topic", "orders*")).code == OK

@@ -327,6 +327,14 @@ async def test_amqp_clients_authenticate_and_are_limited_by_acls(home: Home) -> 
         assert (await user.delivery()).properties.user_id == "rabbit"
         await admin.admin.remove_rules(rules[1:])
         assert (await amqp.rejection(user.delivery())).code in (403, 404)
+        binding = [AccessRule("rabbit", "exchange", "amq.fanout", allow=("alter", "create"))]
+        await admin.admin.add_rules(binding)
+        listener = await stack.enter_async_context(amqp.dialled(port, trusted))
+        await listener.open("rabbit", PASSWORD)
+        await listener.bind(private := (await listener.declare(lasts=False, exclusive=True)).queue, "amq.fanout", "")
+        await listener.consume(private)
+        await admin.admin.remove_rules(binding)
+        assert "may no longer bind" in (await amqp.rejection(listener.delivery())).text
         slow = await stack.enter_async_context(amqp.dialled(port, trusted))
         tune = await slow.authenticate("rabbit", PASSWORD)
         await admin.users.delete("rabbit")

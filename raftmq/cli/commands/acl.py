@@ -179,8 +179,8 @@ async def revoke(
 ) -> None:
     """Remove permissions that 'allow' or 'grant' added, for exactly the given names.
 
-    Long polls and streams that are no longer allowed are ended. With --all, the command fails if the user still has
-    access afterwards, as an administrator or through the rules for all users.
+    Long polls and streams that are no longer allowed are ended. The command fails if the user still has that access
+    afterwards, such as through a wider pattern, the rules for all users, or as an administrator.
 
     \b
     raftmq acl revoke billing write --topic 'invoices.*'
@@ -198,7 +198,14 @@ async def revoke(
     rules = [AccessRule(user, *of, allowed, forbidden) for of in resources.selected_resources()]
     async with target.client() as client:
         left = await client.admin.remove_rules(rules)
-    _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs for these names")
+        listed = replace(await client.admin.list_rules(user), are_enforced=True)
+    _show_rules(left, as_json=as_json, nothing=f"{user} has no ACLs for exactly these names")
+    for rule in rules:
+        if kept := [word for word in rule.allow if listed.allows(user, word, rule.resource, rule.name)]:
+            raise CommandError(
+                f"{user} still has {', '.join(kept)} on {rule.resource} {rule.name}".rstrip(),
+                hint=f"'raftmq acl list {shlex.quote(user)}' shows the rules, and 'raftmq acl deny' overrides them",
+            )
 
 
 async def _revoke_all(target: Target, user: str, *, denied: bool, as_json: bool) -> None:
@@ -210,7 +217,11 @@ async def _revoke_all(target: Target, user: str, *, denied: bool, as_json: bool)
         removed, left = (denying, allowing) if denied else (allowing, denying)
         if removed:
             await client.admin.remove_rules(removed)
-    _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs")
+        elif not own:
+            names = {rule.user for rule in (await client.admin.list_rules()).rules}
+            if similar := next((name for name in sorted(names) if name.casefold() == user.casefold()), None):
+                raise CommandError(f"{user} has no ACLs", hint=f"did you mean {similar}?", code=ExitCode.REFUSED)
+    _show_rules(left, as_json=as_json, nothing=f"{user} no longer has any ACLs" if own else f"{user} had no ACLs")
     if not denied:
         _check_has_no_access(user, listed)
 

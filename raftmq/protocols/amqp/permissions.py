@@ -35,6 +35,11 @@ def to_publish(exchange: str) -> Permission:
     return Permission(rpc_methods.PUBLISH, exchanges_pb2.PublishRequest(exchange=exchange))
 
 
+def to_bind_private_queue(exchange: str) -> Permission:
+    """Return the permission to bind an exclusive or server-named queue, which itself needs none."""
+    return Permission(rpc_methods.BIND, exchanges_pb2.BindRequest(exchange=exchange))
+
+
 def to_read(queue: str) -> Permission:
     return Permission(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(topic=queue, group=GROUP), queue)
 

@@ -54,6 +54,8 @@ class AmqpSession(ClientContext):
         self.vhost = DEFAULT_VHOST
         """The virtual host in which the client's names are resolved."""
         self._vhost_incarnation: int | None = 0
+        self.private_bindings: dict[str, Permission] = {}
+        """The permission with which the client has bound a queue that it may read without one, by exchange."""
 
     # -- authentication ----------------------------------------------------------------------------------------------
 

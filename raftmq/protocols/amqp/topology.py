@@ -492,6 +492,8 @@ class Topology:
         elif not session.is_unguessable_queue_name(key) and (memory_queue is None or memory_queue.owner is not session):
             change.binding.topic = key
         await session.require_and_audit_denial(Permission(method, change))
+        if to_queue and is_bound and not change.binding.topic:
+            session.private_bindings[change.exchange] = permissions.to_bind_private_queue(change.exchange)
         if to_queue and is_bound and self._queues.holding_topic(key) is not None:
             described = describe_resource("queue", request.name, session.vhost)
             raise AmqpError(Code.ACCESS_REFUSED, f"{described} holds delayed messages, and cannot be bound")

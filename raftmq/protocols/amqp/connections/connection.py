@@ -385,6 +385,11 @@ class AmqpConnection(BaseConnection):
             self.close_with(AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED))
         elif self._is_open and not self.session.has_vhost_access:
             self._force_close(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
+        elif self._is_open:
+            try:
+                self.session.require_permissions(*self.session.private_bindings.values())
+            except RaftmqError as error:
+                self._force_close(f"the user may no longer bind its queues: {error.message}")
         for channel in list(self.channels.values()):
             try:
                 channel.subscriber.reauthorize()
