@@ -24,6 +24,8 @@ class MetadataLookup:
 
     def __init__(self, controller: Callable[[], Controller]) -> None:
         self._controller = controller
+        self._dead_letter_topics: tuple[object, set[str]] = None, set()
+        """The queue groups that were last searched, and the dead-letter topics that they name."""
 
     def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
         """Return the (topic, partition) that the Raft group `group` replicates, as far as this node knows."""
@@ -52,6 +54,15 @@ class MetadataLookup:
         image = self._controller().image
         located = image.partition(group)
         return [] if located is None else [QueueId(record.id) for record in image.queue_groups_of(located[0].topic_id)]
+
+    def is_dead_letter_topic(self, group: GroupId) -> bool:
+        """Return whether a queue forwards its dead letters to the topic of Raft group `group`."""
+        image = self._controller().image
+        if self._dead_letter_topics[0] is not image.queue_groups:
+            names = {record.settings.dead_letter_topic for record in image.queue_groups.values()}
+            self._dead_letter_topics = image.queue_groups, names
+        located = image.partition(group)
+        return located is not None and located[0].name in self._dead_letter_topics[1]
 
     def find_queue_groups(self, group: GroupId) -> TopicQueueGroups | None:
         """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the

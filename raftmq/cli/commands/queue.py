@@ -53,6 +53,9 @@ from raftmq.errors import AlreadyExists, RaftmqError, UnknownQueueGroup, Unknown
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, parse_stored_declaration
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
+_UNPROCESSED = ("dropped", "overflowed", "skipped")
+"""The counts of finished messages that 'describe' shows unless they are 0."""
+
 app = typer.Typer(
     help="Use topics as queues: receive messages, and manage work queues (queue groups) and dead letters.",
     no_args_is_help=True,
@@ -303,6 +306,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     parked    dead letters
     done      acknowledged or otherwise finished
     dropped   done, because they were rejected or failed too often
+    skipped   done, because they were deleted from the topic first
     """
     name = queue_topic_name(name, group)
     async with target.lookup_client() as client:
@@ -319,7 +323,7 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
         output.show_json({**asdict(described), **declaration_json_field(declared), "partitions": partitions})
         return
     columns = ["partition", "unseen", "ready", "waiting", "leased", "delayed", "parked", "done"]
-    columns += [part for part in ("dropped", "overflowed") if any(getattr(partition, part) for partition in counts)]
+    columns += [part for part in _UNPROCESSED if any(getattr(partition, part) for partition in counts)]
     rows = [[getattr(partition, column) for column in columns] for partition in counts]
     rows.append(["all", *(sum(int(row[at]) for row in rows) for at in range(1, len(columns)))])
     headings = [f"#{column}" for column in columns]

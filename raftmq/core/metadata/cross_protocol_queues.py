@@ -90,9 +90,10 @@ def needs_eager_queue_group(image: MetadataImage, topic: TopicRecord) -> bool:
     """Return whether declaring an AMQP or SQS queue on an existing topic must create its delivery state (queue group)
     now, rather than when the first consumer arrives.
 
-    That is so if acknowledgements remove messages from the log, because only a group keeps them there.
+    That is so if acknowledgements or the default retention remove messages, because only a group keeps them.
     """
-    return any(group.settings.retention != "log" for group in image.queue_groups_of(topic.topic_id))
+    groups = image.queue_groups_of(topic.topic_id)
+    return topic.settings.keeps_unfinished or any(group.settings.retention != "log" for group in groups)
 
 
 def settings_for_existing_topic(

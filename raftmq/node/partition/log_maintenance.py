@@ -168,6 +168,8 @@ class LogMaintenance:
         """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
         self._save_needed_records: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self._queue_ids_of: Callable[[GroupId], Iterable[QueueId]] = lambda group: ()
+        self.is_dead_letter_topic: Callable[[GroupId], bool] = lambda group: False
+        """Whether a partition's records are dead letters. Without a queue there, none of them counts as finished."""
         self.compactor = Compactor(lambda group, below: self._save_needed_records(group, below))
         self.backup_holds = BackupHolds()
         self.member_holds = MemberHolds(lambda group: self._unfinished_trims.add(group))
@@ -440,8 +442,11 @@ class LogMaintenance:
             retention = replace(retention or Retention(), done_below=done_below, kept_from=kept_from)
         elif retention is not None and queues:
             retention = replace(retention, kept_from=self.consumed_positions.first_offset_to_keep(replica.id, now))
-        if retention is not None and retention.keeps_unfinished and queues:
-            retention = replace(retention, ageless_from=queues.finished_below_offset())
+        if retention is not None and retention.keeps_unfinished:
+            if queues and queues.retaining_groups():
+                retention = replace(retention, ageless_from=queues.finished_below_offset())
+            elif self.is_dead_letter_topic(replica.id):
+                retention = replace(retention, ageless_from=Offset(0))
         if retention is None and replica.machine.log_start_offset:
             return Retention()  # records were deleted, and their entries kept for a replica that was behind
         return retention

@@ -98,14 +98,14 @@ def test_dead_letter_from_the_compacted_part_outlives_its_key_and_does_not_stop_
     run(scenario, cleanup_policy="compact", max_compaction_lag_ms=1_000)
 
 
-def test_default_retention_spares_the_messages_of_a_queue_that_was_added_later(cluster, run, monkeypatch) -> None:
+@pytest.fixture
+def default_retention(cluster, monkeypatch):
     for core in cluster.sim.node_cores:
-        monkeypatch.setattr(
-            core.controller,
-            "_configured_topic_policy",
-            replace(core.controller._configured_topic_policy, retention_ms=5_000),
-        )
+        policy = replace(core.controller._configured_topic_policy, retention_ms=5_000)
+        monkeypatch.setattr(core.controller, "_configured_topic_policy", policy)
 
+
+def test_default_retention_spares_the_messages_of_a_queue_that_was_added_later(run, default_retention) -> None:
     async def scenario(client, topic):
         await client.queues.set_group(topic, "work", QueueSettings(lease_ms=15_000))
         await send(client, topic, *range(6))
@@ -238,3 +238,34 @@ def test_delete_on_ack_waits_for_a_share_group_only_while_it_fetches(run) -> Non
         assert await log_start(client, topic) == 5
 
     run(scenario, queue_groups={"work": QueueSettings(retention="delete_on_ack"), "audit": QueueSettings(kind="share")})
+
+
+def test_default_retention_spares_a_declared_amqp_queue_and_a_dead_letter_topic(cluster, run, default_retention):
+    async def scenario(client, topic):
+        await client.admin.create_topic("failed", partitions=1)
+        await client.admin.create_topic("plain", partitions=1)
+        await client.queues.set_group(
+            "plain", "work", QueueSettings(dead_letter_topic="failed", dead_letter_remove=True)
+        )
+        await send(client, "plain", 1)
+        assert await take(client, "plain", verdict="park") == [1]
+        async with cluster.amqp(1) as amqp:
+            await amqp.declare(topic)
+            await amqp.publish(topic, b"2", delivery_mode=2)
+        await asyncio.sleep(MAINTAINED_S)
+        assert [await log_start(client, name) for name in ("plain", "failed", topic)] == [1, 0, 0]
+
+    run(scenario)
+
+
+def test_preview_of_a_policy_counts_what_transient_queues_would_drop(cluster, run) -> None:
+    async def scenario(client, _):
+        async with cluster.amqp(1) as amqp:
+            await amqp.declare("ticks", lasts=False)
+            for _ in range(5):
+                await amqp.publish("ticks", b"tick")
+            for keys, removed in (('"max-length": 2', 3), ('"max-length": 2, "overflow": "reject-publish"', 0)):
+                policy = {"name": "short", "pattern": "^ticks$", "definition": f"{{{keys}}}", "apply_to": "queues"}
+                assert (await client.plans.make(set_policy={"policy": policy})).removed_records == removed
+
+    run(scenario)

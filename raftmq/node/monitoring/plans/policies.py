@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import reduce
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import policies, streams
+from raftmq.core.metadata import policies, policy_definitions, streams
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.policies import PolicyDeleted
 from raftmq.core.metadata.policy_reconciliation import policy_update_events
+from raftmq.errors import RaftmqError
+from raftmq.health.assessment import count
 from raftmq.node.broker.policies import policy_from_request
 from raftmq.node.monitoring.plans import removals
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command
 from raftmq.node.monitoring.plans.removals import Removals
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.settings import TopicSettings
-from raftmq.v1 import admin_pb2
+from raftmq.v1 import admin_pb2, queue_pb2
 
 WARNINGS_SHOWN = 10
 
@@ -66,7 +69,7 @@ async def delete_policy(planning: PlanContext, request: admin_pb2.DeletePolicyRe
 async def _removals(planning: PlanContext, before: MetadataImage, vhost: str, change: Iterable[Event]) -> Removals:
     """Return what the queues of `vhost` lose when they follow the policies after `change`."""
     changed = reduce(MetadataImage.replay, change, before)
-    total = Removals()
+    total = await _transient_removals(planning, before, changed, VirtualHost(vhost))
     async for name in iterate_with_pauses(sorted(filter(VirtualHost(vhost).contains, before.topics))):
         if not (updates := policy_update_events(changed, [name])):
             continue
@@ -83,6 +86,34 @@ async def _removals(planning: PlanContext, before: MetadataImage, vhost: str, ch
     if (more := len(total.warnings) - WARNINGS_SHOWN) > 0:
         total.warnings[WARNINGS_SHOWN:] = [f"{more:,} more warnings are not shown."]
     return total
+
+
+async def _transient_removals(
+    planning: PlanContext, before: MetadataImage, after: MetadataImage, vhost: VirtualHost
+) -> Removals:
+    """Return what the transient AMQP queues lose, as far as their nodes respond."""
+    queues: Iterable[queue_pb2.TemporaryQueue] = ()
+    with suppress(RaftmqError):
+        request = queue_pb2.ListTemporaryQueuesRequest()
+        queues = (await planning.read_briefly(rpc_methods.LIST_TEMPORARY_QUEUES, request)).queues
+    number = 0
+    for queue in queues:
+        if VirtualHost(queue.vhost or "/") == vhost:
+            kept_before, kept = (_kept_messages(image, vhost, queue) for image in (before, after))
+            number += queue.ready - kept if kept < kept_before else 0
+    warning = f"Transient queues will drop messages. This affects up to {count(number, 'existing message')}."
+    return Removals([warning] if number else [], number)
+
+
+def _kept_messages(image: MetadataImage, vhost: VirtualHost, queue: queue_pb2.TemporaryQueue) -> int:
+    """Return how many ready messages of a transient queue its policy is certain to leave."""
+    policy = policies.matching_policies(image, vhost.prefix, queue.name, policy_definitions.CLASSIC)
+    keys = {} if policy is None else policy_definitions.decode(policy.definition)
+    drops_head = keys.get(policy_definitions.OVERFLOW, "drop-head") == "drop-head"
+    is_too_large = drops_head and queue.ready_bytes > keys.get(policy_definitions.MAX_BYTES, queue.ready_bytes)
+    if is_too_large or "message-ttl" in keys or policy_definitions.EXPIRES in keys:
+        return 0
+    return min(queue.ready, int(keys.get("max-length", queue.ready))) if drops_head else queue.ready
 
 
 def _in_force(topic: TopicRecord) -> TopicSettings:
