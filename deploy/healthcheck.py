@@ -25,7 +25,7 @@ def main() -> int:
             connection.request("GET", "/readyz")
             response = connection.getresponse()
             print(response.read().decode(), end="")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             continue
         return 0 if response.status == 200 else 1
     print(f"no response on port {port}")

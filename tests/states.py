@@ -10,7 +10,7 @@ from array import array
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import PendingOffsets
@@ -30,8 +30,6 @@ from raftmq.core.partition.transactions import AbortedHistory
 from raftmq.core.state_machine_factory import LogMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.node.io_interfaces import StateKind
-
-Machine = TypeVar("Machine", bound=LogMachine)
 
 _CACHES: dict[type, set[str]] = {
     PartitionMachine: {"_dirty", "_dirty_ids", "_dirty_aborted", "_taken_index", "is_busy"},
@@ -87,7 +85,9 @@ def state_of(value: Any) -> object:
     return {name: state_of(getattr(value, name)) for name in names if name not in _CACHES.get(type(value), ())}
 
 
-def restarted(machine: Machine, rows: Iterable[tuple[StateKind, bytes, bytes]] | None = None) -> Machine:
+def restarted[Machine: LogMachine](
+    machine: Machine, rows: Iterable[tuple[StateKind, bytes, bytes]] | None = None
+) -> Machine:
     """Restore a new machine from `rows`, by default all rows of `machine`, and assert that it has the same state."""
     again = type(machine)()
     again.restore(machine.all_rows() if rows is None else rows)

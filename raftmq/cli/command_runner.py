@@ -296,12 +296,12 @@ def exit_on_error() -> Iterator[None]:
     try:
         yield
         sys.stdout.flush()
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         raise typer.Exit(ExitCode.INTERRUPTED) from None
     except BrokenPipeError:  # the reader of the output has ended (`| head`)
         output.discard_output(sys.stdout)
         raise typer.Exit(ExitCode.OK) from None
-    except (typer.Exit, typer.Abort, typer.BadParameter):
+    except typer.Exit, typer.Abort, typer.BadParameter:
         raise
     except Exception as error:  # noqa: BLE001  every error gets a message
         fail(_stdout_write_error() or error)

@@ -375,7 +375,7 @@ class LocalCluster:
                     return (await reader.read()).decode()
                 finally:
                     writer.close()
-        except (OSError, CertificateError, TimeoutError):
+        except OSError, CertificateError, TimeoutError:
             return ""
 
     async def _tls_settings(self, node: NodeId) -> Security:
@@ -397,7 +397,7 @@ class LocalCluster:
         """
         try:
             pid = int(self._pid_file(node).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0, None
         *arguments, _ = self._serve_arguments(node)
         _, is_node, file = process_lookup.command_line(pid).partition(f" {' '.join(arguments)} ")

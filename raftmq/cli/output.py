@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.markup import escape
@@ -15,7 +15,6 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-T = TypeVar("T")
 UNLIMITED = 1_000_000
 """A terminal width at which nothing is wrapped."""
 
@@ -94,7 +93,7 @@ def show_result(document: object, readable: RenderableType, *, as_json: bool) ->
         console.print(readable, markup=not isinstance(readable, str))
 
 
-def show_list(
+def show_list[T](
     items: Sequence[T],
     columns: Sequence[str],
     row: Callable[[T], Sequence[object]],

@@ -6,7 +6,7 @@ The functions run their own event loop and prompt outside it, so a command calls
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import Target, confirm, run
@@ -14,10 +14,8 @@ from raftmq.client import Client
 from raftmq.client.plans import Plan
 from raftmq.errors import InvalidArgument, RaftmqError
 
-T = TypeVar("T")
 
-
-def look_up(target: Target, question: Callable[[Client], Awaitable[T]]) -> T:
+def look_up[T](target: Target, question: Callable[[Client], Awaitable[T]]) -> T:
     """Return the cluster's answer to `question`. An error ends the command."""
     answers: list[T] = []
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from raftmq.cli import duration_options, output
-from raftmq.common.settings_schema import Schema, Setting, SettingKind, SettingsT, Value
+from raftmq.common.settings_schema import Schema, Setting, SettingKind, Value
 from raftmq.settings import TOPIC_SETTINGS
 
 TOPIC_OPTIONS = {setting.name: setting.name for setting in TOPIC_SETTINGS} | {"min_in_sync_replicas": "min_in_sync"}
@@ -112,7 +112,7 @@ def _setting_option_annotation(setting: Setting, option: str) -> Any:
     return Annotated[str | None, typer.Option(flag, help=_plain_help(setting), metavar=metavar)]
 
 
-def show_settings(schema: Schema[SettingsT], present: SettingsT | None, *, as_json: bool) -> None:
+def show_settings[SettingsT](schema: Schema[SettingsT], present: SettingsT | None, *, as_json: bool) -> None:
     """Print all settings in `schema`, with their current values from `present`."""
     rows = [
         {

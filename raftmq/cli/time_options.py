@@ -83,7 +83,7 @@ def parse_time_option(
         return None
     try:
         return parse_time(text, now or datetime.now(UTC), ahead=ahead)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         example = guess_iso_time(text) or "2026-01-31T08:00"
         raise typer.BadParameter(
             f"'{text}' is not a valid time: use {example}, or a duration such as 90s, 15m, 2h or 7d", param_hint=option
@@ -103,7 +103,7 @@ def guess_iso_time(digits: str) -> str:
         else:
             moment = datetime.strptime(digits, _TOGETHER.get(len(digits), ""))
             text = moment.strftime("%Y-%m-%d" if len(digits) == len("20260131") else "%Y-%m-%dT%H:%M:%S")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return ""
     return text if moment.year in _YEARS else ""
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import cast
 
 from raftmq.client.tracing import find
 
-Plain = TypeVar("Plain")
 
-
-def traced_class(plain: type[Plain]) -> type[Plain]:
+def traced_class[Plain](plain: type[Plain]) -> type[Plain]:
     """Return the traced subclass of `plain` if the application uses OpenTelemetry, and `plain` itself otherwise."""
     if find() is None:
         return plain

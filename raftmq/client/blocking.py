@@ -28,16 +28,13 @@ from typing import (
     Concatenate,
     Literal,
     NamedTuple,
-    ParamSpec,
     Self,
-    TypeVar,
     Unpack,
     cast,
     overload,
 )
 
 from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, WaitingParts, eager, waited
-from raftmq.client._blocking.admin_wrappers import Inner as Inner  # kept for compatibility
 from raftmq.client._blocking.futures import with_thread_future
 from raftmq.client._blocking.key_value_table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
@@ -59,14 +56,10 @@ from raftmq.client.queue import QueueMessage as QueueMessage  # programs import 
 from raftmq.client.types import Acks, ConsumedBatch, ConsumedRecord, Headers, Isolation, NewRecord, RecordReceipt
 from raftmq.errors import InvalidArgument, Overloaded, RaftmqError
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Made = TypeVar("Made", bound=Facade[Any])
-
 POSTED_BYTES_MAX = 64 * 1024 * 1024
 
 
-def _blocking_factory(
+def _blocking_factory[**P, Made: Facade[Any]](
     method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
 ) -> Callable[Concatenate[BlockingClient, P], Made]:
     """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
@@ -549,7 +542,7 @@ class BlockingClient(WithTables):
     def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
         return self._thread.run
 
-    def run(self, work: Coroutine[Any, Any, R]) -> R:
+    def run[R](self, work: Coroutine[Any, Any, R]) -> R:
         """Run a coroutine of the client, and wait for its result."""
         return self._thread.run(work)
 
@@ -589,7 +582,7 @@ class BlockingClient(WithTables):
             self._thread.stop()
 
 
-def _blocking_connect(method: Callable[P, Client]) -> Callable[P, BlockingClient]:
+def _blocking_connect[**P](method: Callable[P, Client]) -> Callable[P, BlockingClient]:
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> BlockingClient:
         return BlockingClient(method(*args, **kwargs))

@@ -41,7 +41,7 @@ from raftmq.client.queue import QueueWorker, WorkerSettings
 from raftmq.client.queue_admin import Queues
 from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.client.retry import RetryPolicy, may_retry_read
-from raftmq.client.table import K, Table, TableOptions, V
+from raftmq.client.table import Table, TableOptions
 from raftmq.client.transaction_admin import Transactions
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets
@@ -331,13 +331,17 @@ class Client(PublishingClient):
     def table(self, topic: str, **options: Unpack[TableOptions]) -> Table[bytes, bytes]: ...
 
     @overload
-    def table(self, topic: str, *, key: Callable[[bytes], K], **options: Unpack[TableOptions]) -> Table[K, bytes]: ...
+    def table[K](
+        self, topic: str, *, key: Callable[[bytes], K], **options: Unpack[TableOptions]
+    ) -> Table[K, bytes]: ...
 
     @overload
-    def table(self, topic: str, *, value: Callable[[bytes], V], **options: Unpack[TableOptions]) -> Table[bytes, V]: ...
+    def table[V](
+        self, topic: str, *, value: Callable[[bytes], V], **options: Unpack[TableOptions]
+    ) -> Table[bytes, V]: ...
 
     @overload
-    def table(
+    def table[K, V](
         self, topic: str, *, key: Callable[[bytes], K], value: Callable[[bytes], V], **options: Unpack[TableOptions]
     ) -> Table[K, V]: ...
 

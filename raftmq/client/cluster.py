@@ -12,7 +12,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.callback_executor import call
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase, MetadataCache, Request
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase, MetadataCache
 from raftmq.client.retry import may_retry_read, may_retry_write, most_informative_error
 from raftmq.client.types import (
     ClusterDescription,
@@ -476,7 +476,7 @@ class Cluster(AdminApiBase):
         )
         return response.offsets
 
-    async def _start_operation(
+    async def _start_operation[Request](
         self, method: Method[Request, Any], request: Request, timeout_ms: int
     ) -> OperationDescription:
         response = await self._write(method, request, timeout_ms)
@@ -559,7 +559,7 @@ class Backups(AdminApiBase):
         )
         return response.part, response.start_index
 
-    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]:
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes]:
         """Stream a snapshot of a Raft group's state from one node, in parts, as of log index `min_index` or later.
 
         The request is not retried. Raises UnknownNode, and NotReady if the node has no replica that has reached

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeVar, cast, get_args
+from typing import Literal, cast, get_args
 
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase, Request
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
@@ -16,13 +16,6 @@ from raftmq.v1 import exchanges_pb2, types_pb2
 
 ExchangeKindName = Literal["direct", "fanout", "topic", "headers", "consistent_hash"]
 HeaderMatchName = Literal["all", "any"]
-_Changed = TypeVar(
-    "_Changed",
-    exchanges_pb2.DeclareExchangeResponse,
-    exchanges_pb2.DeleteExchangeResponse,
-    exchanges_pb2.BindResponse,
-    exchanges_pb2.UnbindResponse,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,9 +241,15 @@ class Exchanges(AdminApiBase):
         )
         return RouteDescription(tuple(response.topics), tuple(steps))
 
-    async def _send_change_request(
-        self, method: Method[Request, _Changed], request: Request, timeout_ms: int
-    ) -> _Changed:
+    async def _send_change_request[
+        Request,
+        Changed: (
+            exchanges_pb2.DeclareExchangeResponse,
+            exchanges_pb2.DeleteExchangeResponse,
+            exchanges_pb2.BindResponse,
+            exchanges_pb2.UnbindResponse,
+        ),
+    ](self, method: Method[Request, Changed], request: Request, timeout_ms: int) -> Changed:
         response = await self._write(method, request, timeout_ms)
         self.version = max(self.version, response.metadata_version)
         return response

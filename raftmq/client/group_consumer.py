@@ -356,7 +356,7 @@ class GroupConsumer:
             try:
                 if await self._committer.commit({owned.key: after}):
                     return False
-            except (UnknownMember, StaleMember, FencedMember, NotFound):
+            except UnknownMember, StaleMember, FencedMember, NotFound:
                 await asyncio.sleep(RETRY_S)  # the next heartbeat response says what this member may read
                 return False
             owned.begun = after
@@ -487,7 +487,7 @@ class GroupConsumer:
                     await self._assign(new)
             except UnknownMember:
                 self._due.set()  # all partitions are lost by now; the heartbeat in flight decides
-            except (StaleMember, NotFound):
+            except StaleMember, NotFound:
                 await asyncio.sleep(RETRY_S)  # the next heartbeat response says what this member may read
                 self._due.set()
             except RaftmqError as error:
@@ -542,7 +542,7 @@ class GroupConsumer:
         try:
             if self._settings.commit == "after":
                 await self._committer.commit({owned.key: owned.settled for owned in leaving if not owned.is_lost})
-        except (UnknownMember, StaleMember, NotFound):
+        except UnknownMember, StaleMember, NotFound:
             pass  # the partition already belongs to another member, or was deleted
         await self._remove_partitions(keys)
         self._membership.confirm()

@@ -55,7 +55,7 @@ class Policies(AdminApiBase):
         """
         try:
             text = json.dumps(dict(definition))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument('must be a mapping such as {"max-length": 1000}', field="definition") from None
         policy = validating_constructor(admin_pb2.Policy)(
             vhost=vhost,

@@ -23,11 +23,11 @@ from raftmq.client._consume.fetcher import FetchSettings
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.event_loop import LoopAffinity
 from raftmq.client._net.protobuf_conversion import validating_constructor
-from raftmq.client._net.router import Reply, Router
+from raftmq.client._net.router import HasHeader, Router
 from raftmq.client._produce.record_encoding import check_acks, record_to_proto
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
-from raftmq.client.retry import Result, may_retry_read
+from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import trace_send, with_context
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
 from raftmq.common import grpc_status, rpc_methods
@@ -83,11 +83,11 @@ class _IdempotentRetrier:
         self.outcome = Outcome.NOT_APPLIED
         """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
 
-    async def run_with_retries(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_with_retries[Result](self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
         return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
 
-    async def send_once(self, method: Method[Any, Reply], request: Any) -> Reply:
+    async def send_once[Reply: HasHeader](self, method: Method[Any, Reply], request: Any) -> Reply:
         """Send the request to one node, without retries."""
         self._count += 1
         spent_ms = int((self._loop.time() - self._began) * 1000)

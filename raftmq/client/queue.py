@@ -548,7 +548,7 @@ class QueueWorker:
         try:
             async with asyncio.timeout(ENDING_MS / 1000):
                 messages = await self._calls.ask(request, lambda error: isinstance(error, Unavailable), ENDING_MS)
-        except (RaftmqError, TimeoutError):
+        except RaftmqError, TimeoutError:
             return  # the lease will expire
         if surplus := self._buffer_messages(messages):
             self._release_messages(surplus)

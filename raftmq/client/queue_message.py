@@ -57,7 +57,7 @@ class KeyOrder(Protocol):
     def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
 
 
-def _remember_settlement_call(method: SettleMethod[P, R]) -> SettleMethod[P, R]:
+def _remember_settlement_call[**P, R](method: SettleMethod[P, R]) -> SettleMethod[P, R]:
     """Decorate a method such as `ack` or `retry` so that the message remembers the call even if the caller forgets
     ``await``.
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raftmq.client._net.callback_executor import call
 from raftmq.errors import (
@@ -24,7 +24,6 @@ from raftmq.errors import (
 if TYPE_CHECKING:
     from tenacity import AsyncRetrying, RetryCallState
 
-Result = TypeVar("Result")
 RetryCheck = Callable[[RaftmqError], bool]
 OnWait = Callable[[RaftmqError, int], object]
 
@@ -72,7 +71,9 @@ class RetryPolicy:
             reraise=True,
         )
 
-    async def call(self, attempt: Callable[[], Awaitable[Result]], judge: RetryCheck, *, timeout_ms: int) -> Result:
+    async def call[Result](
+        self, attempt: Callable[[], Awaitable[Result]], judge: RetryCheck, *, timeout_ms: int
+    ) -> Result:
         """Run `attempt` with retries and back-off, and return its first successful result. See `retrying`.
 
         Almost every first attempt succeeds, and setting up the retry loop costs as much as handling a small response.
@@ -118,7 +119,7 @@ class OutcomeTracker:
         return with_outcome(error, Outcome.UNKNOWN) if doubtful else error
 
 
-async def retry_while_throttled(attempt: Callable[[], Awaitable[Result]]) -> Result:
+async def retry_while_throttled[Result](attempt: Callable[[], Awaitable[Result]]) -> Result:
     """Run `attempt`, and keep retrying it without a time limit while it fails with QuotaExceeded."""
     while True:
         try:

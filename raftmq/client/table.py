@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
 from contextlib import suppress
-from typing import Any, Generic, Self, TypedDict, TypeVar
+from typing import Any, Self, TypedDict
 from weakref import WeakSet
 
 from raftmq.client._consume.fetcher import FetchSettings
@@ -23,9 +23,6 @@ from raftmq.client.consumer import Consumer, list_offsets
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import InternalError, InvalidArgument, RaftmqError, Unavailable
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +38,7 @@ class TableOptions(TypedDict, total=False):
     rack: str
 
 
-class Table(Mapping[K, V]):
+class Table[K, V](Mapping[K, V]):
     """A read-only mapping from each key of a topic to its latest value.
 
     Create it with `Client.table`. Entering its ``async with`` block waits until every record acknowledged before then
@@ -259,7 +256,7 @@ class Table(Mapping[K, V]):
             changes.note(())
 
 
-class Changes(Generic[K, V]):
+class Changes[K, V]:
     """Iterates over the changed keys of a `Table`, each with its new value, or None if the key was removed.
 
     Repeated changes to a key are coalesced until the application asks for it. So a slow reader never misses a latest

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from time import time_ns
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftmq.client._consume.commits import OwnedPartition
 from raftmq.client._consume.fetcher import FetchedBatch, PartitionFetcher
@@ -28,8 +28,6 @@ from raftmq.errors import MessageTooLarge
 if TYPE_CHECKING:
     from opentelemetry.context import Context
 
-
-Receipt = TypeVar("Receipt", RecordReceipt, BatchReceipt)
 
 FIELD_BYTES = 16
 """The maximum encoding overhead of a header, in bytes."""
@@ -84,14 +82,16 @@ class _SendSpan:
             self.end(error)
             raise
 
-    def track_receipt(self, receipt: asyncio.Future[Receipt]) -> asyncio.Future[Receipt]:
+    def track_receipt[Receipt: (RecordReceipt, BatchReceipt)](
+        self, receipt: asyncio.Future[Receipt]
+    ) -> asyncio.Future[Receipt]:
         """Register the future of a record's acknowledgement with this span, which ends once all such futures complete.
         Return the same future.
         """
         receipt.add_done_callback(self._on_receipt)
         return receipt
 
-    def _on_receipt(self, future: asyncio.Future[Receipt]) -> None:
+    def _on_receipt[Receipt: (RecordReceipt, BatchReceipt)](self, future: asyncio.Future[Receipt]) -> None:
         error = None if future.cancelled() else future.exception()
         if error is None and not future.cancelled():
             receipt = future.result()

@@ -221,7 +221,7 @@ def append_trace_headers(headers: Headers, more: Headers) -> Headers:
     """Append the trace headers `more` to a record's `headers`, unless a name clashes or there would be too many."""
     try:
         names = {name for name, _ in headers}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return headers  # encoding them raises the error
     if names.intersection(name for name, _ in more) or len(headers) + len(more) > RECORD_HEADERS_MAX:
         return headers

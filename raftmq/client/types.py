@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from itertools import repeat
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from raftmq.health.types import ClusterDescription as ClusterDescription
 from raftmq.health.types import ClusterNodeDescription as ClusterNodeDescription
@@ -35,10 +35,8 @@ from raftmq.v1 import types_pb2
 
 Headers = Sequence[tuple[str, bytes]]
 
-Row = TypeVar("Row", bound=tuple[Any, ...])
 
-
-def make_rows(kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
+def make_rows[Row: tuple[Any, ...]](kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
     """Build instances of the NamedTuple `kind` from parallel `columns`.
 
     This makes no Python call per instance, so it is three times as fast as ``map(kind, *columns)``.

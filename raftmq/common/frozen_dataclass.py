@@ -13,15 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import RLock
-from typing import Any, TypeVar, dataclass_transform
+from typing import Any, dataclass_transform
 
-T = TypeVar("T")
 _lock = RLock()
 _METHODS = ("__init__", "__repr__", "__eq__", "__hash__")
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def frozen(cls: type[T]) -> type[T]:
+def frozen[T](cls: type[T]) -> type[T]:
     """Make `cls` a slotted dataclass whose instances are compared and hashed by their fields."""
     body = dict(cls.__dict__)
     cls.__doc__ = cls.__doc__ or cls.__name__  # otherwise dataclass inspects methods that do not exist yet

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 from raftmq.errors import RaftmqError
 
-T = TypeVar("T")
 
-
-async def gather_results(work: Iterable[Awaitable[T]]) -> list[T | RaftmqError]:
+async def gather_results[T](work: Iterable[Awaitable[T]]) -> list[T | RaftmqError]:
     """Wait until all of `work` has ended, and return the result or the RaftmqError of each piece, in order.
 
     Any other error is raised instead, and a failed assertion comes before all others.

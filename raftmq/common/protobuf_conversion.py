@@ -17,9 +17,8 @@ from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
-T = TypeVar("T")
 _Read = Callable[[Any], Any]
 
 
@@ -31,7 +30,7 @@ def to_fields(value: Any) -> Any:
     return [to_fields(item) for item in value] if isinstance(value, tuple) else value
 
 
-def from_message(cls: type[T], message: Any, **others: Any) -> T:
+def from_message[T](cls: type[T], message: Any, **others: Any) -> T:
     """Build an instance of `cls` from the protobuf message with the same field names.
 
     `others` supplies the fields that the message does not have. Raises ValueError for an unknown enum number.

@@ -6,9 +6,7 @@ from __future__ import annotations
 
 import string
 from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 DEPTH_MAX = 50
 """The maximum nesting depth of groups."""
 REPEAT_MAX = 250
@@ -20,7 +18,7 @@ _CLASSES = {
 }
 
 
-class RegexParser(ABC, Generic[T]):
+class RegexParser[T](ABC):
     """A recursive descent parser. A subclass decides what it builds, such as an automaton, from each construct.
 
     `characters` is the alphabet, from which ".", ranges and negated classes take their characters.

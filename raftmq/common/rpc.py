@@ -7,7 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from functools import cached_property
 from operator import attrgetter
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
@@ -38,10 +38,6 @@ FILES: tuple[FileDescriptor, ...] = (
     mirrors_pb2.DESCRIPTOR,
 )  # fmt: skip
 
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
-_Request = TypeVar("_Request")
-_Response = TypeVar("_Response")
 
 EVERY_NAME = "*"
 ITSELF = ""
@@ -132,15 +128,15 @@ class Need:
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Rpc(Generic[_Request, _Response]):
+class Rpc[Request, Response]:
     """The declaration of a unary or streaming method. It is identified by its request, which no other method has."""
 
     path: str = field(init=False)
     """The name on the wire, such as ``/raftmq.v1.Broker/Produce``."""
     is_transactional: bool = field(init=False)
     """Whether a request can name a transaction, which must then belong to the caller."""
-    request: type[_Request]
-    response: type[_Response]
+    request: type[Request]
+    response: type[Response]
     needs: Sequence[Need] | None = None
     """The required permissions, checked in order. With None, the method is denied to everyone but the cluster."""
     _: KW_ONLY
@@ -198,11 +194,11 @@ class Rpc(Generic[_Request, _Response]):
         )
 
 
-class Method(Rpc[_Request, _Response]):
+class Method[Request, Response](Rpc[Request, Response]):
     """A unary method."""
 
 
-class StreamMethod(Rpc[_Request, _Response]):
+class StreamMethod[Request, Response](Rpc[Request, Response]):
     """A bidirectional streaming method."""
 
 

@@ -21,11 +21,10 @@ from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
 from enum import Enum
 from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftmq.errors import InvalidArgument
 
-SettingsT = TypeVar("SettingsT")
 Value = int | bool | str
 
 NUMBER_MAX = 2**62
@@ -168,7 +167,7 @@ def setting(default: Value, kind: SettingKind, help: str, **options: Any) -> Any
     return field(default=default, metadata={"kind": kind, "help": help, **options})
 
 
-class Schema(Generic[SettingsT]):
+class Schema[SettingsT]:
     """The settings that the fields of a dataclass declare, in the order of the fields."""
 
     def __init__(self, settings: type[SettingsT]) -> None:

@@ -226,6 +226,6 @@ def _scalar(text: str) -> str:
     """Format `text` so that YAML reads it as the same text: in quotes if YAML would read a number, for example."""
     try:
         is_plain = yaml.safe_load(text) == text
-    except (yaml.YAMLError, ValueError):
+    except yaml.YAMLError, ValueError:
         is_plain = False
     return text if is_plain else json.dumps(text, ensure_ascii=False)

@@ -58,7 +58,7 @@ def _problem_to_finding(problem: str, text: str) -> Finding:
         return Finding(Severity.ERROR, int(at[1]), "", problem[at.end() :])
     try:
         root = compose(text)
-    except (yaml.YAMLError, ValueError):
+    except yaml.YAMLError, ValueError:
         root = None
     return _to_finding(Severity.ERROR, problem, root)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from raftmq.client._net.router import Reply, Request
+from raftmq.client._net.router import HasHeader
 from raftmq.client.client import Client
 from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
@@ -25,15 +25,15 @@ class MirrorConnection:
         self.client = client
         self._router = client._router
 
-    async def read(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def read[Request, Reply: HasHeader](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send an idempotent request to any node, with retries."""
         return await self._router.send_to_any_node(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read)
 
-    async def write(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def write[Request, Reply: HasHeader](self, method: Method[Request, Reply], request: Request) -> Reply:
         """Send a request to any node, and retry it only if it certainly was not applied."""
         return await self._router.send_to_any_node(method, request, timeout_ms=TIMEOUT_MS, judge=may_retry_write)
 
-    async def call_leader(
+    async def call_leader[Request, Reply: HasHeader](
         self, topic: str, partition: int, method: Method[Request, Reply], request: Request, wait_ms: int = 0
     ) -> Reply:
         """Send an idempotent request to a partition's leader, with retries. `wait_ms` extends the timeout for a long

@@ -9,7 +9,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
@@ -19,10 +18,8 @@ from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Kind
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
-Item = TypeVar("Item")
 
-
-class DefinitionKind(ABC, Generic[Item]):
+class DefinitionKind[Item](ABC):
     """One kind of definition. Its methods raise RaftmqError."""
 
     kind: Kind

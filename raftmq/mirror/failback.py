@@ -185,7 +185,7 @@ class Failback:
             for group, position in queues.get(number, {}).items()
         }
 
-        async def find_unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[UnmatchedRecord, None]:
+        async def find_unmatched(offsets: Callable[[int], range]) -> AsyncGenerator[UnmatchedRecord]:
             readers = TopicReader(self._old_source, old), TopicReader(self._new_source, new)
             for number in sorted(old_bounds):
                 async with aclosing(

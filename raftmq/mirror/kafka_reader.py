@@ -98,7 +98,7 @@ class KafkaReader:
         if error := _topic_replaced_error(topic, await self._fetch_topic_identities([topic.name])):
             raise error
 
-    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice]:
         """Yield a Kafka partition's records from `offset` on. Each item holds all records fetched since the previous
         one.
         """
@@ -207,7 +207,7 @@ def _convert_messages(partition: Partition, messages: list[Any]) -> tuple[Record
         try:
             headers = message.headers()
             rest = b"".join([_encode_header(name, value) for name, value in headers]) if headers else b""
-        except (UnicodeError, SystemError):  # confluent-kafka raises either for such a name
+        except UnicodeError, SystemError:  # confluent-kafka raises either for such a name
             where = f"offset {message.offset()} of {partition[0]}/{partition[1]}"
             failure = MirrorError(f"a header name must be valid UTF-8, but the record at {where} has one that is not")
             break

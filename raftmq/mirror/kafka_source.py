@@ -152,7 +152,7 @@ class KafkaSource:
         await self._reader.expect_same_topic(topic)
         return {number: OffsetRange(starts[number], max(starts[number], ends[number])) for number in partitions}
 
-    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice]:
         return self._reader.read(topic, partition, offset)
 
     async def retained_queue_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> RecordSlice:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.client._net.router import Reply, Request
+from raftmq.client._net.router import HasHeader
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.mirror.connection import MirrorConnection
@@ -46,7 +46,7 @@ class QueueCalls:
     def _common_request_fields(self) -> dict[str, Any]:
         return {"topic": self.topic, "topic_id": self.topic_id, "partition": self.partition, "group": self.group}
 
-    async def _call(self, method: Method[Request, Reply], request: Request) -> Reply:
+    async def _call[Request, Reply: HasHeader](self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self.connection.call_leader(self.topic, self.partition, method, request)
 
     async def _list_pages_from(self, page: int) -> wire.QueuePages:

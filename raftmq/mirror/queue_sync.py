@@ -106,7 +106,7 @@ class QueueCopier:
             token, copy_pages = await self.copy.begin()
             try:
                 return await self._copy(token, copy_pages)
-            except (Unimplemented, PermissionDenied):
+            except Unimplemented, PermissionDenied:
                 if copy_pages.settled:  # what was copied earlier can no longer be checked
                     await self.copy.restart(token, copy_pages.lowest_unfinished)
                 raise

@@ -92,7 +92,7 @@ class RaftmqSource:
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, OffsetRange]:
         return await self._connection.bounds(topic.name, topic.topic_id, partitions)
 
-    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
+    async def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice]:
         """Yield a source partition's records from `offset` on, until its leader changes or the offset is out of range.
 
         A new leader ends the read because a forced recovery may have truncated the log.

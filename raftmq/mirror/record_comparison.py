@@ -40,7 +40,7 @@ class TopicReader(NamedTuple):
     source: MirrorSource
     topic: SourceTopic
 
-    async def records(self, partition: int, first: int, end: int) -> AsyncGenerator[tuple[int, types_pb2.Record], None]:
+    async def records(self, partition: int, first: int, end: int) -> AsyncGenerator[tuple[int, types_pb2.Record]]:
         """Yield the committed records in the offsets [`first`, `end`), in order, with their offsets. They include the
         messages that queue groups hold outside the log.
         """
@@ -75,7 +75,7 @@ class UnmatchedRecord(NamedTuple):
 
 async def unmatched_records(
     old: TopicReader, new: TopicReader, partition: int, offsets: range, shared_end: int
-) -> AsyncGenerator[UnmatchedRecord, None]:
+) -> AsyncGenerator[UnmatchedRecord]:
     """Yield each record of `old` within `offsets`, unless `new` has the same record at the same offset.
 
     From `shared_end` on, both sides were written independently, so even equal records are different messages.

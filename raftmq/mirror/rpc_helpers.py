@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from raftmq.common.gathering import gather_results
 from raftmq.errors import DeadlineExceeded, RaftmqError, UnknownPartition, UnknownTopic
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 TIMEOUT_MS = 15_000
 CONCURRENCY = 32
@@ -23,7 +19,7 @@ def is_transient(error: RaftmqError) -> bool:
     return error.retriable or isinstance(error, DeadlineExceeded | UnknownTopic | UnknownPartition)
 
 
-async def map_concurrently(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
+async def map_concurrently[T, R](items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
     """Return the results of `call` for all items, with a limited number in flight.
 
     A failure does not keep the other calls from running. Afterwards the first error is raised, or the first one that

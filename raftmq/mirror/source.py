@@ -118,7 +118,7 @@ class MirrorSource(Protocol):
 
     async def bounds(self, topic: SourceTopic, partitions: Collection[int]) -> Mapping[int, OffsetRange]: ...
 
-    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice]:
         """Yield a partition's records in chunks from `offset` on. The generator ends if the log may have been
         truncated.
         """

@@ -14,13 +14,12 @@ import asyncio
 import contextvars
 import traceback
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 _NODE = "raftmq.node."
 _CONNECTIONS = ("raftmq.node.broker.", "raftmq.node.net.", "raftmq.node.transport.wire.")
@@ -28,7 +27,7 @@ _CONNECTIONS = ("raftmq.node.broker.", "raftmq.node.net.", "raftmq.node.transpor
 _SCHEDULER = "raftmq.node.scheduling.scheduler"
 
 
-def start_supervised(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+def start_supervised[T](work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Run `work` in a task whose failure stops the node. The caller must keep a reference to the task."""
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(_raise_failure)
@@ -57,7 +56,7 @@ class BackgroundTasks:
         self._on_error = on_error
         self._tasks: dict[asyncio.Task[Any], None] = {}  # ordered, so that a simulation is repeatable
 
-    def spawn(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name=self._name, context=context)
         self._tasks[task] = None
         task.add_done_callback(self._on_task_done)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from google.protobuf.message import DecodeError
 
@@ -32,12 +32,8 @@ class Payload(Protocol):
     def FromString(cls, data: bytes, /) -> Self: ...
 
 
-RequestT = TypeVar("RequestT", bound=Payload)
-ResponseT = TypeVar("ResponseT", bound=Payload)
-
-
 @dataclass(frozen=True)
-class PeerMethod(Generic[RequestT, ResponseT]):
+class PeerMethod[RequestT: Payload, ResponseT: Payload]:
     name: str
     request: type[RequestT]
     response: type[ResponseT]

@@ -34,9 +34,7 @@ class Links(Transport, Protocol):
     async def identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse: ...
-    def fetch_snapshot(
-        self, node: NodeId, group: GroupId, from_index: LogIndex
-    ) -> AsyncGenerator[SnapshotPart, None]: ...
+    def fetch_snapshot(self, node: NodeId, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart]: ...
 
 
 class PeerLinks:

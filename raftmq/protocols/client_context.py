@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Any, Self, TypeVar
+from typing import Any, Self
+
+from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.ids import GroupId
-from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT
+from raftmq.common.rpc import AnyMethod, Method
 from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
 from raftmq.errors import (
     DeadlineExceeded,
@@ -37,7 +39,6 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.partition.leader.append import Ack, Done
 from raftmq.protocols.privileged_calls import PrivilegedMethods
 
-T = TypeVar("T")
 CALL_MS = 15_000
 """The timeout of a call for which the client's request gives none."""
 RETRY_PAUSE_S = 0.1
@@ -91,7 +92,7 @@ class ClientContext:
         """Whether the client may do anything besides authenticating."""
         return self.calls.is_admitted(self.caller)
 
-    def authorize(self, method: Method[RequestT, Any], request: RequestT) -> None:
+    def authorize[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise the RaftmqError with which the broker would deny this call, without making the call."""
         try:
             self.calls.check(method, request, self.caller)
@@ -99,7 +100,7 @@ class ClientContext:
             self._deny_hidden_queue_group(request)
             raise
 
-    def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
+    def may[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> bool:
         """Return whether the client is allowed to make this call."""
         try:
             self.authorize(method, request)
@@ -175,7 +176,7 @@ class ClientContext:
         retried."""
         return False
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
@@ -259,7 +260,9 @@ class ClientContext:
             self.activity.published += records.count
         return True
 
-    def with_audit(self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
+    def with_audit[RequestT: Message, T](
+        self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]
+    ) -> Awaitable[T]:
         """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""
         authorizer = self.calls.authorizer
         if authorizer is None or not method.is_administrative:
@@ -267,7 +270,7 @@ class ClientContext:
         caller = self.caller if self._grant is None else self._elevated_from
         return authorizer.audit_call(method, request, caller, operation)
 
-    def _attempt(
+    def _attempt[RequestT: Message, ResponseT: Message](
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
@@ -281,7 +284,7 @@ class ClientContext:
         assert self._leader_watch is not None, "a context whose calls name a group watches the leaders"
         return self._leader_watch.await_unless_replaced(group, call)
 
-    async def _call_with_retries(
+    async def _call_with_retries[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, group: GroupId | None
     ) -> ResponseT:
         while True:

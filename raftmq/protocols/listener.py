@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import structlog
 
@@ -72,10 +72,7 @@ class Abortable(Protocol):
         """Close the connection at once, without waiting for the client."""
 
 
-ConnectionT = TypeVar("ConnectionT", bound=Abortable)
-
-
-class ConnectionRegistry(Generic[ConnectionT]):
+class ConnectionRegistry[ConnectionT: Abortable]:
     """The open connections of one protocol on this node, of which there are at most `limit`.
 
     At the limit, a new connection replaces the one that has been idle for longest. If none is idle, the new one is

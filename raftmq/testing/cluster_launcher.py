@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftmq.client import Client, TopicDescription
 from raftmq.common.ids import NodeId
@@ -67,9 +67,6 @@ class NodeProcesses(Protocol):
     def pause(self, node: NodeId) -> None: ...
     def resume(self, node: NodeId) -> None: ...
     async def wait_ready(self, nodes: Iterable[NodeId] | None = None, timeout: float = 60.0) -> None: ...
-
-
-Cluster = TypeVar("Cluster", bound=NodeProcesses)
 
 
 def bootstrap_addresses(cluster: NodeProcesses) -> str:
@@ -171,7 +168,7 @@ def make_config_for_nodes(
 
 
 @asynccontextmanager
-async def running_cluster(cluster: Cluster) -> AsyncIterator[Cluster]:
+async def running_cluster[Cluster: NodeProcesses](cluster: Cluster) -> AsyncIterator[Cluster]:
     """Start all nodes, and wait until they have formed a cluster. Kills the nodes when the context ends."""
     try:
         for node in cluster.nodes:

@@ -108,6 +108,6 @@ def _accepts_writes(server: SeaweedFs) -> bool:
         for _ in range(2):
             store.put("ready", b"ready")
         store.delete("ready")
-    except (BaseError, OSError):
+    except BaseError, OSError:
         return False
     return True

@@ -98,5 +98,5 @@ async def _is_up(address: str) -> bool:
     try:
         async with connect(address) as connection:
             return bool((await connection.call(ApiKey.METADATA, topics=[])).brokers)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return False

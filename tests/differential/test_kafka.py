@@ -76,7 +76,7 @@ async def result_of(driver: Driver, step: Step) -> Any:
             return await getattr(driver, step.operation)(**step.arguments)
     except TimeoutError:
         return f"no result from {id(driver)}"  # never equal to that of the other driver
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return "the connection was closed"
 
 

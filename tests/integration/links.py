@@ -68,7 +68,7 @@ class Links:
         self._open.add(writer)
         try:
             onward_reader, onward = await asyncio.open_connection("127.0.0.1", self.targets[link[1]])
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             writer.close()
             self._open.discard(writer)
             return
@@ -82,7 +82,7 @@ class Links:
                 if link not in self._cut:
                     writer.write(data)
                     await writer.drain()
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             return
         finally:
             writer.close()

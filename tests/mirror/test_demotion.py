@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import pytest
 
@@ -26,7 +25,6 @@ from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
 pytestmark = pytest.mark.extended
 
-T = TypeVar("T")
 SOURCE = "another cluster"
 
 
@@ -138,7 +136,7 @@ def test_mirrored_topic_does_not_expire_when_unused() -> None:
 def test_topic_demoted_to_a_mirror_accepts_no_produce_despite_a_stale_leader_and_restarts(seed: int) -> None:
     with Cluster(nodes=3, seed=seed) as cluster:
 
-        async def connected(work: Callable[[Client], Awaitable[T]]) -> T:
+        async def connected[T](work: Callable[[Client], Awaitable[T]]) -> T:
             async with cluster.client() as client:
                 return await work(client)
 

@@ -564,7 +564,7 @@ def refused_and_stored(patch: Patch) -> None:
     def making(make_room: Any, self: PartitionLeader, batch: Any, room: Any, draft: Any) -> None:
         try:
             make_room(self, batch, room, draft)
-        except (QueueFull, OverflowDropped):
+        except QueueFull, OverflowDropped:
             self._propose(draft)
             raise
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.config.models import TieredStorage
 from raftmq.node.replica.replica import Replica
 from raftmq.node.tiering import layout
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
-
-T = TypeVar("T")
 
 VALUES = [b"%0200d" % number for number in range(30)]
 DELAY_S = 8
@@ -41,7 +39,7 @@ class TieredCluster:
         self.wait(4)
         self.do(self.client.__aenter__())
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
+    def do[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self.cluster.finish(self.process, work, limit_s=900)
 
     def wait(self, seconds: float) -> None:

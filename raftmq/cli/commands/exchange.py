@@ -139,7 +139,7 @@ async def _count_delayed_messages(name: str, client: Client) -> int:
 
     try:
         _, partitions = await client.queues.describe_group(name_in_same_vhost(name, DELAYED_MESSAGES), AMQP)
-    except (UnknownTopic, UnknownQueueGroup):
+    except UnknownTopic, UnknownQueueGroup:
         return 0
     return sum(counts.backlog for counts in partitions)
 

@@ -66,7 +66,7 @@ def set_policy(
     """
     try:
         keys = json.loads(definition)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         keys = None
     if not isinstance(keys, dict):
         raise typer.BadParameter("""must be a JSON object, such as '{"max-length": 1000}'""", param_hint="DEFINITION")

@@ -286,6 +286,6 @@ def _parse_complete_rows(lines: Sequence[str], delimiter: str, above: int, *, bl
             if any(field.strip() for field in fields):
                 rows.append(_Row(at, fields))
             at = above + reader.line_num
-    except (IncompleteRow, csv.Error):
+    except IncompleteRow, csv.Error:
         pass
     return rows

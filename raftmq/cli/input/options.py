@@ -65,7 +65,7 @@ def build_read_options(encoding: str | None, *, exact: bool = False, is_text: bo
     """Build `ReadOptions` from the command-line options. Raises BadParameter."""
     try:
         return ReadOptions(None if encoding is None else canonical_encoding(encoding), exact=exact, is_text=is_text)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise typer.BadParameter(
             f"unknown encoding '{encoding}'; common ones are utf-8, utf-16, cp1252, cp1250, latin-1 and shift_jis",
             param_hint="--encoding",

@@ -72,7 +72,7 @@ def _bytes_field(fields: dict[str, Any], name: str) -> bytes | None:
         if encoded is not None:
             return base64.b64decode(encoded, validate=True)
         return None if text is None else str.encode(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise RowError(f"{name} must be a string, and {name}_base64 must be valid Base64") from None
 
 

@@ -141,6 +141,6 @@ def retry_after_ms(header: str, now_s: float) -> int:
         try:
             date = parsedate_to_datetime(header)
             wait_s = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return 0
     return round(1000 * min(max(wait_s, 0), RETRY_AFTER_S_MAX))

@@ -14,12 +14,9 @@ from typing import (
     Any,
     ClassVar,
     Concatenate,
-    Generic,
     NoReturn,
-    ParamSpec,
     Protocol,
     Self,
-    TypeVar,
     cast,
 )
 
@@ -39,11 +36,6 @@ from raftmq.client.queue_message import QueueMessage
 from raftmq.client.tracing import processing
 from raftmq.client.transaction_admin import Transactions
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Inner = TypeVar("Inner")
-Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
-
 
 class BlockingWrapper(Protocol):
     """The base class of blocking objects that wrap an object of the asynchronous client."""
@@ -58,7 +50,7 @@ class BlockingWrapper(Protocol):
         """
 
 
-def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
+def waited[**P, R](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
     """Return a blocking method that calls `method` on the wrapped asynchronous object and waits for its result."""
 
     @wraps(method)
@@ -69,7 +61,7 @@ def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Cal
     return call
 
 
-class Facade(Generic[Block]):
+class Facade[Block: AbstractAsyncContextManager[Any]]:
     """The base class of blocking producers and consumers, which open and close on the client's event loop."""
 
     _what: ClassVar[str]
@@ -114,7 +106,7 @@ class Facade(Generic[Block]):
         self.__exit__(None, None, None)
 
 
-def eager(inner: Inner, name: str, thread: LoopThread) -> Inner:
+def eager[Inner](inner: Inner, name: str, thread: LoopThread) -> Inner:
     """Wrap an asynchronous API so that a call runs at once, whether or not anything awaits its result.
 
     On the client's own thread, which must not block, a call returns an ordinary coroutine.
@@ -122,7 +114,7 @@ def eager(inner: Inner, name: str, thread: LoopThread) -> Inner:
     return cast(Inner, _EagerProxy(inner, name, thread))
 
 
-class _Finished(Coroutine[Any, Any, R]):
+class _Finished[R](Coroutine[Any, Any, R]):
     """A coroutine that only returns a known result. Unlike a native one, it may go unawaited without a warning."""
 
     def __init__(self, result: R) -> None:
@@ -167,7 +159,7 @@ class _EagerProxy:
         return f"<client.{self._name}>"
 
 
-class _BlockingApi(Generic[Inner]):
+class _BlockingApi[Inner]:
     """The base class of the blocking administration APIs."""
 
     def __init__(self, inner: Inner, thread: LoopThread) -> None:

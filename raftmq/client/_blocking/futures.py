@@ -6,13 +6,10 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-R = TypeVar("R")
+from typing import Any, Concatenate
 
 
-def with_thread_future(
+def with_thread_future[**P, R](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, asyncio.Future[R]]],
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, Future[R]]]:
     """Wrap a method that returns a future. The new future cannot be cancelled, because the work cannot be withdrawn."""
@@ -28,7 +25,7 @@ def with_thread_future(
     return call
 
 
-def _copy_outcome(target: Future[R], source: asyncio.Future[R]) -> None:
+def _copy_outcome[R](target: Future[R], source: asyncio.Future[R]) -> None:
     if (error := source.exception()) is None:
         target.set_result(source.result())
     else:

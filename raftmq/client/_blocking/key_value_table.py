@@ -10,11 +10,11 @@ from typing import Any, Unpack, overload
 from raftmq.client._blocking.admin_wrappers import Facade, waited
 from raftmq.client._net.event_loop import LoopThread, Waited
 from raftmq.client.client import Client
-from raftmq.client.table import Changes, K, Table, TableOptions, V
+from raftmq.client.table import Changes, Table, TableOptions
 from raftmq.client.types import ConsumedRecord
 
 
-class BlockingTable(Facade[Table[K, V]], Mapping[K, V]):
+class BlockingTable[K, V](Facade[Table[K, V]], Mapping[K, V]):
     """A read-only mapping from each key of a topic to its latest value. See `Table`."""
 
     _what = "table"
@@ -72,17 +72,17 @@ class WithTables:
     def table(self, topic: str, **options: Unpack[TableOptions]) -> BlockingTable[bytes, bytes]: ...
 
     @overload
-    def table(
+    def table[K](
         self, topic: str, *, key: Callable[[bytes], K], **options: Unpack[TableOptions]
     ) -> BlockingTable[K, bytes]: ...
 
     @overload
-    def table(
+    def table[V](
         self, topic: str, *, value: Callable[[bytes], V], **options: Unpack[TableOptions]
     ) -> BlockingTable[bytes, V]: ...
 
     @overload
-    def table(
+    def table[K, V](
         self, topic: str, *, key: Callable[[bytes], K], value: Callable[[bytes], V], **options: Unpack[TableOptions]
     ) -> BlockingTable[K, V]: ...
 

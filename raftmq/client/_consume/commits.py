@@ -454,7 +454,7 @@ class OffsetCommitter:
             await asyncio.sleep(interval_ms / 1000)
             try:
                 await self.commit(done())
-            except (UnknownMember, StaleMember, FencedMember, NotFound):
+            except UnknownMember, StaleMember, FencedMember, NotFound:
                 continue  # the next heartbeat response says what this member may read
             except RaftmqError as error:
                 if not error.retriable:
@@ -467,7 +467,7 @@ class OffsetCommitter:
         """
         try:
             yield
-        except (UnknownMember, FencedMember):
+        except UnknownMember, FencedMember:
             self._membership.on_member_rejected(member_id)
             raise
 

@@ -14,7 +14,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftmq.client._net.connection import NodeChannel
 from raftmq.client._net.router import HasHeader, Router
@@ -32,9 +32,6 @@ from raftmq.errors import (
 )
 from raftmq.v1 import groups_pb2
 
-Request = TypeVar("Request")
-Reply = TypeVar("Reply", bound=HasHeader)
-
 ATTEMPT_TIMEOUT_MS = 10_000
 
 
@@ -49,7 +46,7 @@ class CoordinatorClient:
         self.router = router
         self._coordinator_node_id: int | None = None
 
-    async def call(
+    async def call[Request, Reply: HasHeader](
         self,
         method: Method[Request, Reply],
         request: Request,
@@ -82,7 +79,9 @@ class CoordinatorClient:
         except RaftmqError as error:
             raise doubts.of(error) from None
 
-    async def call_once(self, method: Method[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
+    async def call_once[Request, Reply: HasHeader](
+        self, method: Method[Request, Reply], request: Request, *, timeout_ms: int
+    ) -> Reply:
         """Make a call once, without retries."""
         channel = self._channel()
         try:
@@ -310,7 +309,7 @@ class Membership:
                 self._on_response(call.result(), began)
             elif not changed.done():
                 self._check_expiry()
-        except (UnknownMember, StaleMember):
+        except UnknownMember, StaleMember:
             self._rejoin()
         except FencedMember:
             self._rejoin()

@@ -13,9 +13,7 @@ from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
 from threading import Thread
-from typing import Any, TypeVar
-
-R = TypeVar("R")
+from typing import Any
 
 _WITHOUT_LOOP = ("no running event loop", "There is no current event loop")
 """The prefixes of the error messages that asyncio raises on a thread without an event loop."""
@@ -31,7 +29,7 @@ def is_async(function: Callable[..., object]) -> bool:
 class ThreadPerCallExecutor(Executor):
     """An executor that starts a new daemon thread for each call."""
 
-    def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
+    def submit[R](self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         result: Future[R] = Future()
 
         def run() -> None:
@@ -44,7 +42,7 @@ class ThreadPerCallExecutor(Executor):
         return result
 
 
-async def run_in_thread(work: Callable[[], R], pool: Executor) -> R:
+async def run_in_thread[R](work: Callable[[], R], pool: Executor) -> R:
     """Run `work` on a thread of `pool`, and return its result or raise its exception, including SystemExit.
 
     If the calling task is cancelled, `work` still runs to completion. The cancellation takes effect at the task's next

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import grpc
 import grpc.aio
@@ -23,8 +23,6 @@ from raftmq.v1 import access_pb2, broker_pb2
 if TYPE_CHECKING:
     from raftmq.common.tls.client import Credentials
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 MAX_RECEIVE_BYTES = 64 * 1024 * 1024
 """The largest response that the client accepts. A Fetch response has at most 8 MiB plus one batch."""
@@ -231,7 +229,7 @@ class NodeChannel:
         kind = WrongPort if reason == WRONG_PORT else TlsFailed
         return kind(f"{error.message}: {reason}", outcome=Outcome.NOT_APPLIED, metadata=error.metadata)
 
-    async def call(
+    async def call[Request, Response](
         self, method: Method[Request, Response], request: Request, *, timeout_ms: int, load: CallSize | None = None
     ) -> Response:
         """Send one request without retries. Raises RaftmqError; a transport error has the outcome UNKNOWN.
@@ -258,7 +256,7 @@ class NodeChannel:
             await asyncio.sleep(delay_s)
         return await self._session.renew_after_rejection(rejected, self)
 
-    async def _call(
+    async def _call[Request, Response](
         self, method: Method[Request, Response], request: Request, timeout_ms: int, load: CallSize | None
     ) -> Response:
         link = self._acquire_link()
@@ -327,7 +325,7 @@ class NodeChannel:
             link.begin()
         return abandon
 
-    async def _await_response(
+    async def _await_response[Response](
         self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: CallSize | None
     ) -> Response:
         """Start a gRPC call with `start`, and wait for its response.
@@ -353,7 +351,7 @@ class NodeChannel:
             is_heard = not grpc_status.is_transport_error(error)
             if not is_heard:
                 self._note_failure()
-        except (asyncio.CancelledError, grpc.aio.UsageError):  # UsageError: closed before the call could begin
+        except asyncio.CancelledError, grpc.aio.UsageError:  # UsageError: closed before the call could begin
             if is_current_task_cancelling():
                 raise
             error = self._interrupted_error(link)
@@ -372,7 +370,7 @@ class NodeChannel:
         more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
         return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
 
-    async def _await_and_measure_throughput(self, response: Awaitable[Response], load: CallSize) -> Response:
+    async def _await_and_measure_throughput[Response](self, response: Awaitable[Response], load: CallSize) -> Response:
         loop = asyncio.get_running_loop()
         began = loop.time()
         sent = self._sent.in_flight
@@ -390,9 +388,9 @@ class NodeChannel:
         bare = {"grpc_code": "UNAVAILABLE"}
         return Unavailable(f"{self.address} has stopped responding", outcome=Outcome.UNKNOWN, metadata=bare)
 
-    async def read(
+    async def read[Request, Response](
         self, method: StreamMethod[Request, Response], request: Request, *, timeout_ms: int
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Send one request on a stream, and yield the responses. Raises RaftmqError."""
         if not self._session.is_signed_in:
             await self._session.sign_in(self)
@@ -408,7 +406,7 @@ class NodeChannel:
                 call.cancel()
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate_rpc_error(rpc_error)
-        except (asyncio.CancelledError, grpc.aio.UsageError):
+        except asyncio.CancelledError, grpc.aio.UsageError:
             if is_current_task_cancelling():
                 raise
             error = self._interrupted_error(link)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Generic, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self
 
 from raftmq.client._net.callback_executor import ThreadPerCallExecutor, run_in_thread
 from raftmq.client.types import ConsumedBatch
@@ -124,9 +124,6 @@ class LoopAffinity:
             check_loop(self._what, self._loop)
 
 
-Result = TypeVar("Result")
-
-
 def is_current_task_cancelling() -> bool:
     """Return whether the current task is being cancelled. This distinguishes a real cancellation from the
     CancelledError that gRPC raises for a call on a closed channel.
@@ -135,7 +132,7 @@ def is_current_task_cancelling() -> bool:
     return task is None or task.cancelling() > 0
 
 
-class SingleFlight(Generic[Result]):
+class SingleFlight[Result]:
     """Runs `work` at most once at a time. Concurrent callers share its result, and can each give up independently."""
 
     def __init__(self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> None:
@@ -172,9 +169,6 @@ class SingleFlight(Generic[Result]):
         self._task = None
         if not task.cancelled():
             task.exception()  # Marks the error as retrieved: callers that still wait get it by `result`.
-
-
-R = TypeVar("R")
 
 
 class LoopThread:
@@ -218,7 +212,7 @@ class LoopThread:
         """Whether the caller runs on this thread."""
         return threading.current_thread() is self._thread
 
-    def run(self, work: Coroutine[Any, Any, R]) -> R:
+    def run[R](self, work: Coroutine[Any, Any, R]) -> R:
         """Wait for the result of `work`, and cancel it if the wait is interrupted."""
         if not self.is_here:
             work.close()
@@ -264,7 +258,7 @@ class LoopThread:
             self._is_exit_pending = False
             raise self._exit_exception
 
-    async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
+    async def aside[R](self, work: Callable[[], R], pool: Executor | None = None) -> R:
         """Run `work` outside the event loop, on `pool` or a new thread, so that it can make blocking client calls."""
         return await run_in_thread(work, pool or ThreadPerCallExecutor())
 
@@ -281,9 +275,6 @@ class LoopThread:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
-
-
-T = TypeVar("T")
 
 
 class BatchIterator:
@@ -305,7 +296,7 @@ class BatchIterator:
         """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
 
 
-class Waited(Generic[T]):
+class Waited[T]:
     """A blocking iterator that gets each item by running the coroutine `take` on an event loop thread. It ends when
     `take` returns None.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from difflib import get_close_matches
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -21,9 +21,6 @@ from raftmq.health.protobuf_conversion import replica as replica
 from raftmq.health.protobuf_conversion import server as server
 from raftmq.health.protobuf_conversion import topic as topic
 from raftmq.v1 import broker_pb2, types_pb2
-
-Fields = ParamSpec("Fields")
-Message = TypeVar("Message")
 
 
 def receipt(wire: types_pb2.Receipt, *, latency_us: int, attempts: int) -> BatchReceipt:
@@ -70,7 +67,7 @@ def producer(partition: int, wire: broker_pb2.ProducerInfo) -> ProducerDescripti
     )
 
 
-def validating_constructor(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
+def validating_constructor[**Fields, Message](kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
     """Wrap the message class `kind` so that bad values raise InvalidArgument.
 
     The error names the first rejected field, which protobuf's own error does not.
@@ -79,7 +76,7 @@ def validating_constructor(kind: Callable[Fields, Message]) -> Callable[Fields, 
     def make(*args: Fields.args, **fields: Fields.kwargs) -> Message:
         try:
             return kind(*args, **fields)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             for name, value in fields.items():
                 try:
                     cast(Any, kind)(**{name: value})

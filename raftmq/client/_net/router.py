@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import Address, CallSize, ConnectionPool, NodeChannel
@@ -309,9 +309,6 @@ class HasHeader(Protocol):
 SHARES = 3
 """A retriable request waits for each unresponsive node for at most 1 / SHARES of its timeout."""
 
-Request = TypeVar("Request")
-Reply = TypeVar("Reply", bound=HasHeader)
-
 
 class Router:
     """Sends requests to nodes, and updates the metadata from their responses."""
@@ -322,7 +319,7 @@ class Router:
         self.sentries: set[tuple[str, int | None]] = set()
         """The (topic, node) pairs that have a short long poll in flight as a sign of life. See ``PartitionFetcher``."""
 
-    async def to_partition(
+    async def to_partition[Request, Reply: HasHeader](
         self,
         topic: str,
         partition: int,
@@ -371,7 +368,9 @@ class Router:
             topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until
         )
 
-    async def _learn_from_response(self, topic: str, partition: int, response: Awaitable[Reply], until: float) -> Reply:
+    async def _learn_from_response[Reply: HasHeader](
+        self, topic: str, partition: int, response: Awaitable[Reply], until: float
+    ) -> Reply:
         try:
             reply = await response
         except RaftmqError as error:
@@ -397,7 +396,7 @@ class Router:
         if image.has_new_partitions(topic, header.topic_partitions):
             self.metadata.refresh_soon()
 
-    async def send_to_any_node(
+    async def send_to_any_node[Request, Reply: HasHeader](
         self,
         method: Method[Request, Reply],
         request: Request,
@@ -515,9 +514,13 @@ class AdminApiBase:
     def __init__(self, router: Router) -> None:
         self._router = router
 
-    async def _read(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+    async def _read[Request, Reply: HasHeader](
+        self, method: Method[Request, Reply], request: Request, timeout_ms: int
+    ) -> Reply:
         return await self._router.send_to_any_node(method, request, timeout_ms=timeout_ms, judge=may_retry_read)
 
-    async def _write(self, method: Method[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+    async def _write[Request, Reply: HasHeader](
+        self, method: Method[Request, Reply], request: Request, timeout_ms: int
+    ) -> Reply:
         """Send a request that changes the cluster, and retry it only if it certainly was not applied."""
         return await self._router.send_to_any_node(method, request, timeout_ms=timeout_ms, judge=may_retry_write)

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 import grpc.aio
 
-T = TypeVar("T")
 PAUSES_S = (0.001, 0.01, 0.1)
 """The pauses between looks for a status that arrives after the failed write. grpcio has no event for it."""
 
@@ -51,7 +50,7 @@ def _is_write_failure(error: grpc.aio.AioRpcError) -> bool:
     return error.code() is grpc.StatusCode.INTERNAL and not error.trailing_metadata()
 
 
-def _result_now(part_of_status: Awaitable[T]) -> T:
+def _result_now[T](part_of_status: Awaitable[T]) -> T:
     """Read a part of an ended call's status without yielding to the event loop."""
     try:
         next(part_of_status.__await__())

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc.aio
 
@@ -41,7 +41,6 @@ from raftmq.v1 import broker_pb2
 if TYPE_CHECKING:
     Call = grpc.aio.StreamStreamCall[broker_pb2.ProduceStreamRequest, broker_pb2.ProduceStreamResponse]
 
-T = TypeVar("T")
 
 WINDOW = 128
 WINDOW_BYTES = 16 * 1024 * 1024
@@ -111,7 +110,7 @@ class ProduceStream:
             await session.close()
 
 
-def _set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
+def _set_result_if_pending[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():  # its caller may have been cancelled
         future.set_result(result)
 

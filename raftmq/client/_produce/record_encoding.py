@@ -36,7 +36,7 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
             message.headers.add(name=name, value=content)
         deliver_at_ms = delivery_time(record.deliver_at_ms, record.deliver_after_ms, clock)
         set_queue_options(message, deliver_at_ms, record.expires_at_ms, record.priority)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         check_types(record)
         raise
     return message
@@ -57,7 +57,7 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
             data = encode_with_headers(record.key, record.value, headers, stamp)
         else:
             data = encode_record(record.key, record.value, stamp)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         check_types(record)
         raise
     return EncodedRecords(data, len(data) + RECORD_BYTES, 1, stamp, stamp, record.priority)
@@ -88,7 +88,7 @@ def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
         encoded = list(map(encode_headers, headers))
         if None in encoded:
             return None
-        data = b"".join(map(encode_with_headers, keys, values, cast("list[bytes]", encoded)))
+        data = b"".join(map(encode_with_headers, keys, values, cast("list[bytes]", encoded), strict=False))
     else:
         data = encode_records(keys, values)
     return EncodedRecords(data, len(data) + count * RECORD_BYTES, count)
@@ -104,7 +104,7 @@ def check_types(record: NewRecord) -> None:
             raise InvalidArgument(f"must be bytes, not {_type_name(data)}", field=name)
     try:
         are_pairs = all(isinstance(name, str) and isinstance(content, bytes) for name, content in record.headers)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         are_pairs = False
     if not are_pairs:
         raise InvalidArgument("must be pairs of a name (str) and a value (bytes)", field="headers")

@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from raftmq.client._consume.membership import CoordinatorClient
 from raftmq.client._instrumentation import traced_class
-from raftmq.client._net.router import Request, Router
+from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import ProducerIdAndEpoch, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client.types import Acks, Compression
@@ -30,8 +29,6 @@ from raftmq.errors import (
     with_outcome,
 )
 from raftmq.v1 import transactions_pb2, types_pb2
-
-Answer = TypeVar("Answer", transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)
 
 TIMEOUT_MS_MIN = 1_000
 TIMEOUT_MS_MAX = 2**31 - 1
@@ -268,7 +265,10 @@ class TransactionManager:
         self._adopt_identity(await self._call_coordinator(rpc_methods.END_TRANSACTION, request, within_ms))
         self._is_outcome_in_doubt = False
 
-    async def _call_coordinator(self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
+    async def _call_coordinator[
+        Request,
+        Answer: (transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse),
+    ](self, method: Method[Request, Answer], request: Request, within_ms: int) -> Answer:
         """Send a request to the coordinator, with retries. All of its requests are idempotent."""
         try:
             return await self._calls.call(method, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
@@ -277,7 +277,9 @@ class TransactionManager:
             self._loss = FencedProducer(text, field="id")
             raise with_outcome(self._loss, error.outcome) from None
 
-    def _adopt_identity(self, response: Answer) -> None:
+    def _adopt_identity[Answer: (transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)](
+        self, response: Answer
+    ) -> None:
         """Adopt the producer id and epoch for the next transaction."""
         self._used_at = asyncio.get_running_loop().time()
         self._transaction = types_pb2.Transaction(

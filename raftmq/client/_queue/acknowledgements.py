@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import to_duration, validating_constructor
-from raftmq.client._net.router import Reply, Request, Router
+from raftmq.client._net.router import HasHeader, Router
 from raftmq.client._produce.record_encoding import check_acks, record_to_proto
 from raftmq.client._queue.stop_limit import ShutdownTimeout
 from raftmq.client.retry import OutcomeTracker
@@ -116,9 +116,6 @@ class HasToken(Protocol):
     token: bytes
 
 
-MessageT = TypeVar("MessageT", bound=HasToken)
-
-
 class _AckBatch(NamedTuple):
     """Collects background acknowledgements until they are sent together in one request."""
 
@@ -206,7 +203,7 @@ class Settler:
         self._schedule_send()
         return callback
 
-    def ack_in_background(
+    def ack_in_background[MessageT: HasToken](
         self, messages: Sequence[MessageT], report: Callable[[Sequence[MessageT], Results], None]
     ) -> None:
         """Acknowledge messages in the background. `report` receives each message and its result exactly once, together
@@ -411,7 +408,9 @@ class Settler:
             return
         _dispatch_settle_results(messages, response, doubtful=doubtful)
 
-    async def _call_with_retries(self, method: Method[Request, Reply], request: Request) -> tuple[Reply, int, bool]:
+    async def _call_with_retries[Request, Reply: HasHeader](
+        self, method: Method[Request, Reply], request: Request
+    ) -> tuple[Reply, int, bool]:
         """Send a request with retries. Return the response, the number of attempts, and whether an earlier attempt may
         have been applied.
         """

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from raftmq.errors import Outcome, Unavailable
-
-T = TypeVar("T")
 
 STOP_S = 8.0
 """The limit of one step. Ending `run` and closing the worker then fit into Kubernetes' default grace period of 30 s."""
@@ -21,7 +18,7 @@ class ShutdownTimeout:
         self._deadline: float | None = None
         self._enforce_depth = 0
 
-    async def call(self, response: Awaitable[T]) -> T:
+    async def call[T](self, response: Awaitable[T]) -> T:
         """Await `response`. Raises Unavailable if a `enforce` block has lasted for STOP_S."""
         try:
             async with asyncio.timeout_at(self._deadline) as timeout:

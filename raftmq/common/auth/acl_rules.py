@@ -21,14 +21,11 @@ from enum import IntEnum, IntFlag
 from functools import reduce
 from itertools import chain
 from types import MappingProxyType
-from typing import TypeVar, cast
+from typing import cast
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import rules_pb2
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 EVERYONE = "*"
 ANY_NAME = "*"
@@ -183,7 +180,7 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
     return MappingProxyType(after)
 
 
-def mutable_copy(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
+def mutable_copy[KeyT, ValueT](mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
     """Return a mutable copy of a read-only mapping, thirty times as fast as ``dict(mapping)``.
 
     Speed matters because each metadata event copies the mappings that it changes, and ``dict`` reads a proxy key by

@@ -243,7 +243,7 @@ class Authenticator:
     async def _authenticate_password(self, credential: str, address: str) -> Caller:
         try:
             name, colon, password = base64.b64decode(credential, validate=True).decode().partition(":")
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             colon = ""
         if not colon:
             raise Unauthenticated("'Basic' must be followed by NAME:PASSWORD in base64")

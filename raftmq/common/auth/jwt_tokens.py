@@ -155,7 +155,7 @@ def _parse_unverified(token: str) -> tuple[Claims, Claims]:
 
     try:
         return jwt.get_unverified_header(token), jwt.decode(token, options={"verify_signature": False})
-    except (jwt.PyJWTError, RecursionError):
+    except jwt.PyJWTError, RecursionError:
         raise Unauthenticated("the token is neither a session of this cluster nor a JSON web token") from None
 
 

@@ -101,7 +101,7 @@ class SessionSigner:
         text = token.removeprefix(PREFIX)
         try:
             data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             return None
         signature = data[:_SIGNATURE_BYTES]
         content = data[_SIGNATURE_BYTES:]

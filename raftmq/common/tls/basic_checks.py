@@ -17,7 +17,7 @@ def parse_all(pem: bytes, source: Path | str) -> None:
     certificates = b"".join(certificates_in(pem))
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates.decode("ascii"))
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise CertificateError(f"{source} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')") from None
 
 

@@ -57,7 +57,7 @@ class Authority:
         """
         try:
             key = serialization.load_pem_private_key(read(key_file), None)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise CertificateError(f"{key_file} holds no private key that raftmq can read") from None
         for label, pem in blocks(read(certificate_file)):
             if label == "CERTIFICATE":

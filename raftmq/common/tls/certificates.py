@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -14,8 +13,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.pem import CertificateError, Pems
-
-ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 
 
 @frozen
@@ -50,7 +47,7 @@ def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
     """Parse all certificates of a PEM text, which must have at least one. Raises CertificateError."""
     try:
         return [_from_x509(certificate) for certificate in x509.load_pem_x509_certificates(pem)]
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion:
         raise CertificateError(f"{source} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')") from None
 
 
@@ -113,7 +110,7 @@ def pem_subject_names(pem: bytes) -> tuple[str | None, list[tuple[str, str]]]:
     """Return the common name and the alternative names of a PEM certificate, or ``(None, [])`` if it is invalid."""
     try:
         return subject_names(x509.load_pem_x509_certificate(pem))
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return None, []
 
 
@@ -122,7 +119,9 @@ def _common_name(name: x509.Name) -> str:
     return str(attributes[0].value) if attributes else ""
 
 
-def _extension(certificate: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
+def _extension[ExtensionT: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[ExtensionT]
+) -> ExtensionT | None:
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:

@@ -72,7 +72,7 @@ def _issuer_and_subject(pem: bytes) -> tuple[bytes, bytes]:
         (certificate,) = _der_values(b64decode(pem.split(b"-----")[2]))
         fields = _der_values(_der_values(certificate)[0])
         _, _, issuer, _, subject, *_ = fields[1:] if len(fields) > 6 else fields  # version 1 has no version field
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return b"", b""
     return issuer, subject
 

@@ -48,6 +48,6 @@ def parse_assignment(data: bytes) -> Assignment:
             name, at = data[at : at + size].decode(), at + size + _COUNT.size
             assignment[name] = tuple(sorted(set(struct.unpack_from(f">{count}I", data, at))))
             at += count * _COUNT.size
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return {}
     return assignment

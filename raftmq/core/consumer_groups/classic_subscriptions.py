@@ -25,7 +25,7 @@ def have_same_topics(first: bytes, other: bytes) -> bool:
     """Return whether two subscriptions list the same topics. If they cannot be parsed, their bytes are compared."""
     try:
         return _parse_topic_names(first) == _parse_topic_names(other)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return first == other
 
 
@@ -36,7 +36,7 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
         group = groups_pb2.ClassicGroup.FromString(members.content)
         metadata = {subscription.metadata for member in group.members for subscription in member.subscriptions}
         return frozenset().union(*map(_parse_topic_names, metadata))
-    except (DecodeError, struct.error, ValueError):
+    except DecodeError, struct.error, ValueError:
         return None
 
 

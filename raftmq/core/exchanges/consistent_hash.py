@@ -34,7 +34,7 @@ def hashed_headers(label: str) -> tuple[str, ...]:
     try:
         arguments = json.loads(label)["arguments"]
         return (str(arguments[HASH_HEADER]),) if HASH_HEADER in arguments else PROPERTIES[arguments[HASH_PROPERTY]]
-    except (ValueError, LookupError, TypeError, RecursionError):  # users can write any label
+    except ValueError, LookupError, TypeError, RecursionError:  # users can write any label
         return ()
 
 

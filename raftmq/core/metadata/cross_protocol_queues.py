@@ -51,7 +51,7 @@ def _parse_queue_label(topic: TopicRecord, protocol: str) -> dict[str, Any]:
     text = topic.settings.amqp_settings if protocol == AMQP else topic.settings.sqs_settings
     try:
         label = json.loads(text or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return label if isinstance(label, dict) else {}
 

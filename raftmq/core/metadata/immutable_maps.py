@@ -12,10 +12,7 @@ processes only those.
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, Generic, TypeVar
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
+from typing import Any
 
 REMEMBERED = 1_000
 """The number of consecutive changes whose keys a mapping remembers. Then the history restarts, and readers of the
@@ -23,7 +20,7 @@ mapping compare all entries once.
 """
 
 
-class _Change(Generic[KeyT]):
+class _Change[KeyT]:
     """One link in the change history of a mapping: the keys that one update changed, and the previous link."""
 
     __slots__ = ("before", "count", "keys")
@@ -34,7 +31,7 @@ class _Change(Generic[KeyT]):
         self.count: int = 0 if before is None else before.count + 1
 
 
-class SharedMap(Mapping[KeyT, ValueT]):
+class SharedMap[KeyT, ValueT](Mapping[KeyT, ValueT]):
     """An immutable mapping that is cheap to copy with changes.
 
     Invariant: the entries are those of `_base_entries` without the keys `_removed_keys`, then updated by
@@ -129,24 +126,26 @@ class SharedMap(Mapping[KeyT, ValueT]):
         return self._base_entries
 
 
-def _as_shared_map(mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:
+def _as_shared_map[KeyT, ValueT](mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:
     return mapping if type(mapping) is SharedMap else SharedMap(mapping)
 
 
-def with_changes(mapping: Mapping[KeyT, ValueT], changes: Mapping[KeyT, ValueT]) -> Mapping[KeyT, ValueT]:
+def with_changes[KeyT, ValueT](mapping: Mapping[KeyT, ValueT], changes: Mapping[KeyT, ValueT]) -> Mapping[KeyT, ValueT]:
     return _as_shared_map(mapping).with_changes(changes)
 
 
-def without(mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[KeyT, ValueT]:
+def without[KeyT, ValueT](mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[KeyT, ValueT]:
     return _as_shared_map(mapping).with_changes({}, gone)
 
 
-def tracked_changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
+def tracked_changed_keys[KeyT, ValueT](
+    before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]
+) -> list[KeyT] | None:
     """Return the keys that changed between two mappings, or None if unknown. See ``SharedMap.keys_changed_since``."""
     return after.keys_changed_since(before) if isinstance(after, SharedMap) else None
 
 
-def differences(
+def differences[KeyT, ValueT](
     before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]
 ) -> list[tuple[ValueT | None, ValueT | None]]:
     """Return (old, new) for each key whose value is a different object in `after` than in `before`.
@@ -156,7 +155,7 @@ def differences(
     return [(before.get(key), after.get(key)) for key in changed_keys(before, after)]
 
 
-def changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT]:
+def changed_keys[KeyT, ValueT](before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT]:
     """Return the keys that were added, removed or replaced between two mappings. Values are compared by identity."""
     if after is before:
         return []

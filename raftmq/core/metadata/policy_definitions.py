@@ -87,7 +87,7 @@ def normalize_definition(text: str) -> str:
     try:
         definition = json.loads(text or "{}")
         json.dumps(definition, ensure_ascii=False, allow_nan=False).encode()  # rejects NaN and unpaired surrogates
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         definition = None
     if not isinstance(definition, dict):
         raise InvalidArgument('must be a JSON object, such as {"max-length": 1000}', field=_FIELD)

@@ -48,7 +48,7 @@ def _declared_name_and_arguments(key: str, label: str) -> tuple[str, Mapping[str
         arguments = declared.get("arguments", {})
         if isinstance(name, str) and isinstance(arguments, dict) and name_in_same_vhost(key, name) == key:
             return name, arguments
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         pass
     return local_name(key), None
 

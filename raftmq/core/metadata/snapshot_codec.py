@@ -17,7 +17,7 @@ from dataclasses import fields
 from enum import IntEnum
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -40,8 +40,6 @@ from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import metadata_rows_pb2 as rows_pb2
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings
-
-T = TypeVar("T")
 
 Change = tuple[bytes, bytes | None]
 """The key of a row and its new value, or None if the row is deleted."""
@@ -304,11 +302,11 @@ def _parse_single_row(message: type[Message], rows: _Rows) -> Any:
     return parse_strictly(message, value)
 
 
-def _decode_records(cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
+def _decode_records[T](cls: type[T], message: type[Message], rows: _Rows) -> Iterator[T]:
     return (from_message(cls, parse_strictly(message, value)) for _, value in rows)
 
 
-def _index_by(key: Callable[[T], Any], records: Iterable[T]) -> Mapping[Any, T]:
+def _index_by[T](key: Callable[[T], Any], records: Iterable[T]) -> Mapping[Any, T]:
     return SharedMap({key(record): record for record in records})
 
 

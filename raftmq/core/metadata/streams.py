@@ -29,7 +29,7 @@ def _parse_stream_label(label: str) -> dict[str, Any]:
     try:
         declared: dict[str, Any] = json.loads(label) if STREAM in label else {}
         return declared if queue_type(declared.get("arguments", {})) == STREAM else {}
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return {}
 
 

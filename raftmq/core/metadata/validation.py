@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TypeVar, cast
+from typing import cast
 
 from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.virtual_hosts import local_name
@@ -19,8 +19,6 @@ TOPIC = "a topic"
 GROUP = "a group"
 """Groups do not belong to virtual hosts, so their names have no prefix."""
 
-ValueT = TypeVar("ValueT")
-
 
 def require_consistent(condition: bool, event: object) -> None:
     """Raise PoisonEntry unless `condition`, which says that `event` is consistent with the metadata, is true.
@@ -32,7 +30,7 @@ def require_consistent(condition: bool, event: object) -> None:
         raise PoisonEntry(f"the event contradicts the current cluster metadata: {event}")
 
 
-def require_present(value: ValueT | None, event: object) -> ValueT:
+def require_present[ValueT](value: ValueT | None, event: object) -> ValueT:
     """Return the object that `event` refers to, or raise PoisonEntry if the lookup found none."""
     require_consistent(value is not None, event)
     return cast(ValueT, value)

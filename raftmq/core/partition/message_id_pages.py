@@ -74,7 +74,10 @@ class _DigestIndex:
         slots = bytearray(page.to_bytes(_PAGE_NUMBER, "big") + bytes(_MARK)) * count
         for at in range(_MARK):
             slots[_PAGE_NUMBER + at :: _SLOT] = digests[2 + at :: _DIGEST]
-        deque(map(bytearray.__iadd__, self._buckets_of(digests), struct.unpack("8s" * count, slots)), maxlen=0)
+        deque(
+            map(bytearray.__iadd__, self._buckets_of(digests), struct.unpack("8s" * count, slots), strict=False),
+            maxlen=0,
+        )
 
     def remove_oldest(self, digests: bytes) -> None:
         """Remove the oldest page, which has these digests."""

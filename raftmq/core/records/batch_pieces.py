@@ -118,7 +118,7 @@ class _ByteStream:
             self._buffer, self._at = self._buffer[self._at :] + chunk, 0
         try:
             size, begin = kafka_batch.read_zigzag_varint(self._buffer, self._at)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             size = begin = -1
         if size < 0:
             raise CorruptBatch("a record of a Kafka batch has no valid length")

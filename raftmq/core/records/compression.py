@@ -101,7 +101,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
         raise CorruptBatch(error.message, field=error.field) from None
     try:
         raw = _unzstd(payload, raw_size) if codec == types_pb2.CODEC_ZSTD else _unlz4(payload, raw_size)
-    except (zstd.Error, RuntimeError, EOFError, MemoryError):
+    except zstd.Error, RuntimeError, EOFError, MemoryError:
         raise CorruptBatch(
             f"the records are not one complete {codec_name(codec)} frame that decompresses to {raw_size} bytes",
             field="batch.records",

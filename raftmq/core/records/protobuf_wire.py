@@ -111,7 +111,7 @@ def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
             if type(value) is not bytes:
                 return None
             parts += _header_value_prefix(name, len(value)), value
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return None
     return b"".join(parts)
 
@@ -274,7 +274,7 @@ def parse_request(request_class: type[Message], data: bytes) -> Message:
         raise MessageTooLarge(
             f"the {name} has more than {FIELDS_MAX} fields and list elements", field=error.field
         ) from None
-    except (DecodeError, IndexError):
+    except DecodeError, IndexError:
         raise InvalidArgument(f"the request is not a {name}: the bytes cannot be parsed") from None
 
 

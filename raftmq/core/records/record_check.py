@@ -145,7 +145,7 @@ def _check_kafka_records(body: bytes, count: int, first_ms: int, between_steps: 
                 at += 1
             if at != end or delta != position + position:
                 raise ValueError
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise CorruptBatch(f"record {position} of the Kafka batch is malformed", field="batch.records") from None
     if at != len(body):
         raise CorruptBatch(

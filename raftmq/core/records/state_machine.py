@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from operator import itemgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -107,9 +107,6 @@ class TopicKind(IntEnum):
     """Internal: each partition coordinates the consumer groups whose names hash to it."""
     TRANSACTIONS = 2
     """Internal: each partition coordinates the transactions whose ids hash to it."""
-
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 
 class PoisonEntry(Exception):
@@ -275,7 +272,7 @@ class CorruptState(ValueError):
     """The persisted state of a state machine is damaged. The message says how."""
 
 
-def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
+def parse_strictly[MessageT: Message](message_class: type[MessageT], body: bytes) -> MessageT:
     """Parse a message, and treat any field that this release does not know as an error.
 
     Raises ValueError with a reason.

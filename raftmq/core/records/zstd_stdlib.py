@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-
 from compression import zstd
 
 Error = zstd.ZstdError

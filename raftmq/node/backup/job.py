@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from itertools import compress, count
 from math import inf
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -66,9 +66,6 @@ from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part
 from raftmq.version import __version__
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 AT_ONCE = 4
 """Number of partitions that are read in parallel. A node rejects further reads."""
 ENDS_AT_ONCE = 64
@@ -95,7 +92,7 @@ class BackupSource(Protocol):
     async def log_end(self, group_id: int) -> int: ...
     async def log_ends(self, group_ids: Sequence[int]) -> Mapping[int, tuple[int, bytes]]: ...
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]: ...
-    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]: ...
+    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes]: ...
     async def learn(self, node_ids: Sequence[int]) -> None: ...
 
 
@@ -603,7 +600,7 @@ def _append_checked_part(log: IncomingSnapshot[PartitionMachine], part: Snapshot
         raise DataLoss(str(error)) from error
 
 
-async def for_each_limited(items: Iterable[T], work: Callable[[T], Awaitable[R]], at_once: int) -> list[R]:
+async def for_each_limited[T, R](items: Iterable[T], work: Callable[[T], Awaitable[R]], at_once: int) -> list[R]:
     """Call `work` for each item, at most `at_once` at a time. The first error cancels the others."""
     room = asyncio.Semaphore(at_once)
 

@@ -77,7 +77,7 @@ class DiskSource:
         entries = self._log_reader.read_entries(row.generation, LogIndex(first), LogIndex(last), PART_BYTES)
         return encode_part(SnapshotEntries(tuple(entries))).SerializeToString(), row.raft_start
 
-    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]:
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes]:
         """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
         For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._replica_row(group_id)

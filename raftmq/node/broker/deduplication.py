@@ -92,7 +92,7 @@ class DeduplicatingProduce:
             offered.expected_offset = OFFSET_MAX
             try:
                 await self._dispatcher.call(rpc_methods.PRODUCE, offered, context)
-            except (UnexpectedOffset, InvalidArgument):  # InvalidArgument: other records have this id
+            except UnexpectedOffset, InvalidArgument:  # InvalidArgument: other records have this id
                 return 0
             return len(part.about)
 

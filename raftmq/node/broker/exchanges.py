@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
@@ -353,11 +352,6 @@ _ANY_OF = {
 }
 
 
-Changed = TypeVar(
-    "Changed", exchanges_pb2.DeclareExchangeResponse, exchanges_pb2.BindResponse, exchanges_pb2.UnbindResponse
-)
-
-
 class ExchangeService:
     def __init__(self, view: MetadataView, publishing: PublishMethod, dispatcher: CallDispatcher) -> None:
         self._view = view
@@ -433,9 +427,9 @@ class ExchangeService:
         )
         return self._build_change_response(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
-    def _build_change_response(
-        self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool
-    ) -> Changed:
+    def _build_change_response[
+        Changed: (exchanges_pb2.DeclareExchangeResponse, exchanges_pb2.BindResponse, exchanges_pb2.UnbindResponse)
+    ](self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
         """Build the response to an exchange change, from the exchange's state in the metadata `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:

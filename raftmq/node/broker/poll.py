@@ -178,7 +178,7 @@ class PollMethod:
             answer = await self._dispatcher.call(rpc_methods.COMMIT_OFFSETS, commit, context)
         except UnknownMember:
             raise
-        except (PreconditionFailed, NotFound):
+        except PreconditionFailed, NotFound:
             return {(position.topic, position.partition) for position in new}  # all rejected for the same reason
         return {(error.topic, error.partition) for error in answer.refused}
 
@@ -200,7 +200,7 @@ class PollMethod:
             )
             try:
                 requests.append(SubRequest(request, target=dispatcher.find(rpc_methods.LIST_OFFSETS, request, at_once)))
-            except (UnknownTopic, NotReady):
+            except UnknownTopic, NotReady:
                 continue  # just deleted, or just created and not yet known to this node
 
         # older nodes do not report the last stable offset

@@ -169,7 +169,7 @@ class ProduceMethod:
             if partition is None or not self._view.replicas.leads(partition.group):
                 return False
             limits = self._view.append_limits(topic)
-        except (UnknownTopic, NotReady):
+        except UnknownTopic, NotReady:
             return False  # a call waits for the metadata
         if isinstance(records, PlainRecords) and not _may_share_log_entry(records, limits):
             records = merge_records([records])

@@ -134,7 +134,7 @@ class _Pipeline:
         """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
         try:
             return self._dispatcher.find(rpc_methods.PRODUCE, request, context)
-        except (UnknownTopic, NotReady):
+        except UnknownTopic, NotReady:
             return None
 
     def _on_task_done(self, partition: Place, task: asyncio.Task[None]) -> None:
@@ -172,7 +172,7 @@ class _Pipeline:
                 if self._dispatcher.begin(rpc_methods.PRODUCE, request, responders, context, settle):
                     return
                 response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
-            except (OutOfOrderSequence, UnknownProducer):
+            except OutOfOrderSequence, UnknownProducer:
                 if before is None:
                     raise
                 await asyncio.wait({before})  # whatever its result, this batch can no longer overtake it

@@ -12,7 +12,7 @@ def declared_name(topic: TopicRecord) -> str:
     """Return the queue name under which an AMQP client declared `topic`, or an empty string."""
     try:
         name = json.loads(topic.settings.amqp_settings or "{}")["name"]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return ""
     return name.encode(errors="replace").decode() if isinstance(name, str) else ""
 

@@ -341,7 +341,7 @@ class TransactionClient:
         if producer not in self._producer_locks:
             try:
                 return await self._local_partitions.append(group, append, timeout_ms)
-            except (NotEnlisted, NotReady):  # or the previous transaction's marker has not arrived
+            except NotEnlisted, NotReady:  # or the previous transaction's marker has not arrived
                 pass
         async with self._hold_producer_lock(producer) as proposed:
 
@@ -351,7 +351,7 @@ class TransactionClient:
 
             try:
                 return await self._local_partitions.append(group, append, timeout_ms, in_turn)
-            except (NotEnlisted, NotReady):
+            except NotEnlisted, NotReady:
                 pass
             until = asyncio.get_running_loop().time() + timeout_ms / 1000
             while asyncio.get_running_loop().time() < until:

@@ -28,7 +28,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -230,7 +230,6 @@ def _wrong_node_message(node: NodeId, answer: peer_pb2.IdentifyResponse) -> str:
 
 _log = structlog.get_logger(__name__)
 
-Name = TypeVar("Name", bound=Hashable)
 
 PAUSE_S = 0.2
 ANSWER_WITHIN_S = 1.0
@@ -305,7 +304,7 @@ async def _identify_configured_peers(
     return await identify_peers({node: (at.host, at.port) for node, at in dialled.items()}, identify, request)
 
 
-async def identify_peers(
+async def identify_peers[Name: Hashable](
     addresses: Mapping[Name, tuple[str, int]],
     identify: Identify,
     request: peer_pb2.IdentifyRequest,

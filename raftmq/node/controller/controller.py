@@ -57,7 +57,7 @@ from raftmq.node.io_interfaces import Forward
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
 from raftmq.node.object_store.opening import probe
 from raftmq.node.partition.log_maintenance import LogMaintenance
-from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
+from raftmq.node.peer_rpc_registry import Payload, PeerMethod, PeerMethods
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import no_leader_error
 from raftmq.node.replica.replica import Replica
@@ -482,7 +482,7 @@ class Controller:
 
     # -- requests to the leader --------------------------------------------------------------------------------------
 
-    async def ask_leader(
+    async def ask_leader[RequestT: Payload, ResponseT: Payload](
         self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
     ) -> ResponseT:
         """Call a peer method on the controller leader, which may be this node. Raises NoLeader if none is known."""
@@ -566,7 +566,7 @@ class Controller:
         except TimeoutError:
             raise no_quorum_error() from None
 
-    async def call_with_retries(
+    async def call_with_retries[RequestT: Payload, ResponseT: Payload](
         self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
     ) -> ResponseT:
         """Call a peer method on the controller leader, and retry during an election, which takes a second or two.

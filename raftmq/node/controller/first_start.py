@@ -98,6 +98,6 @@ def _ends_with_restore(metadata: Replica) -> bool:
     try:
         entry = metadata.header(metadata.node.last_index)
         happened = events.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else ()
-    except (StorageError, PoisonEntry):
+    except StorageError, PoisonEntry:
         return False  # The replica reports such an entry itself.
     return any(isinstance(event, events.ProducerIdsAllocated) and event.count >= SKIPPED_IDS_MIN for event in happened)

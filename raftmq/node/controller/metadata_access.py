@@ -9,7 +9,7 @@ from raftmq.common.ids import NodeId, ReplicaId
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.node.controller.proposal_batching import Decide
-from raftmq.node.peer_rpc_registry import PeerMethod, RequestT, ResponseT
+from raftmq.node.peer_rpc_registry import Payload, PeerMethod
 
 
 class MetadataAccess(Protocol):
@@ -26,9 +26,9 @@ class MetadataAccess(Protocol):
     async def change(self) -> None: ...
     async def catch_up(self, timeout_ms: int) -> bool: ...
     async def decide(self, decide: Decide, timeout_ms: int) -> Sequence[Event]: ...
-    async def ask_leader(
+    async def ask_leader[RequestT: Payload, ResponseT: Payload](
         self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
     ) -> ResponseT: ...
-    async def call_with_retries(
+    async def call_with_retries[RequestT: Payload, ResponseT: Payload](
         self, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
     ) -> ResponseT: ...

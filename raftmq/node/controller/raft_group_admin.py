@@ -13,7 +13,7 @@ from raftmq.core.records.raft_membership_codec import membership_from_proto, mem
 from raftmq.errors import NoLeader, NotLeader, NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
+from raftmq.node.peer_rpc_registry import Payload, PeerMethod, PeerMethods
 from raftmq.node.replica import membership
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import Configuration
@@ -102,7 +102,7 @@ class RaftGroupAdmin:
             await asyncio.sleep(ANSWER_POLL_S)
         raise NotLeader("this node is no longer the leader of the Raft group")
 
-    async def _ask(
+    async def _ask[RequestT: Payload, ResponseT: Payload](
         self, group_id: GroupId, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int
     ) -> ResponseT:
         leader = self._leader(group_id)

@@ -275,7 +275,7 @@ def _changed_partitions(old: TopicRecord | None, new: TopicRecord | None) -> Ite
         return [partition for topic in (old, new) if topic for partition in topic.partitions]
     if old.settings is not new.settings or old.policy is not new.policy or len(old.partitions) != len(new.partitions):
         return new.partitions
-    return compress(new.partitions, map(is_not, old.partitions, new.partitions))
+    return compress(new.partitions, map(is_not, old.partitions, new.partitions, strict=False))
 
 
 def _should_delete_replica(group_id: GroupId, image: MetadataImage) -> bool:

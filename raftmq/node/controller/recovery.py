@@ -39,7 +39,7 @@ from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import Identify, identify_peers, identify_request
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
-from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
+from raftmq.node.peer_rpc_registry import Payload, PeerMethod, PeerMethods
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.recovery import SurvivingReplica
 
@@ -402,7 +402,9 @@ class QuorumRecovery:
             raise NoLeader("the controller has no leader now: try again")
         await self._call_node(node, GIVE_UP, request)
 
-    async def _call_node(self, node: NodeId, method: PeerMethod[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _call_node[RequestT: Payload, ResponseT: Payload](
+        self, node: NodeId, method: PeerMethod[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         send = self.peer_methods.call if node == self._me.node else partial(self._forward, node)
         return await method.call(send, request, CALL_TIMEOUT_MS)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from raftmq.common.ids import GroupId
 from raftmq.errors import DeadlineExceeded, NoLeader, NotLeader, Outcome, RaftmqError
@@ -21,20 +21,19 @@ ENTRY_BYTES_MAX = 1024 * 1024
 
 
 ChangeT = TypeVar("ChangeT")
-ResultT = TypeVar("ResultT")
 Encode = Callable[[Sequence[tuple[str, ChangeT]]], tuple[int, bytes]]
 """A function that encodes (name, change) pairs as one command, and returns its version and body."""
 
 
 @dataclass(slots=True)
-class _PendingProposal(Generic[ChangeT, ResultT]):
+class _PendingProposal[ChangeT, ResultT]:
     name: str
     change: ChangeT
     size: int
     answer: asyncio.Future[ResultT]
 
 
-class Proposals(Generic[ChangeT, ResultT]):
+class Proposals[ChangeT, ResultT]:
     """Proposes a coordinator's state changes to Raft in batches, and returns the result of each change to its
     caller.
     """

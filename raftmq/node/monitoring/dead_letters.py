@@ -146,7 +146,7 @@ class DeadLetterMethods:
                 answer = await self._dispatcher.call(
                     rpc_methods.LIST_MESSAGES, part, unforwarded_context.with_time_limit(PARTITION_MS)
                 )
-            except (Unavailable, DeadlineExceeded, Unimplemented):  # Unimplemented: the leader runs an older release
+            except Unavailable, DeadlineExceeded, Unimplemented:  # Unimplemented: the leader runs an older release
                 response.silent_partitions.append(partition.partition)
                 continue
             response.messages.extend(answer.messages)
@@ -175,7 +175,7 @@ class DeadLetterMethods:
         return response
 
 
-async def _messages_in_state(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[PeekedRecord, None]:
+async def _messages_in_state(leader: GroupCalls, request: Listing, first: int) -> AsyncGenerator[PeekedRecord]:
     """Yield the messages in the requested state, in offset order."""
     state = STATES[request.state]
     if state is RecordState.PARKED:

@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from shlex import quote
 from typing import Protocol
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import Level, format_duration
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -27,7 +29,7 @@ _NOT_ENDED = (
 class InternalCalls(Protocol):
     """Makes API calls from inside the node. ``CallDispatcher`` implements it."""
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, /
     ) -> ResponseT: ...
 

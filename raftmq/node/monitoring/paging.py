@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -15,7 +15,6 @@ from raftmq.v1 import connections_pb2, monitoring_pb2
 ROWS = 100
 ROWS_MAX = 1_000
 
-Row = TypeVar("Row")
 ActivityRequest = (
     monitoring_pb2.ListTopicActivityRequest
     | monitoring_pb2.ListGroupActivityRequest
@@ -32,18 +31,18 @@ def check(request: ListRequest, row: type[Message]) -> None:
         raise InvalidArgument(f"must be one of {', '.join(fields)}", field="sort_by")
 
 
-def slice_page(request: ListRequest, rows: list[Row]) -> list[Row]:
+def slice_page[Row](request: ListRequest, rows: list[Row]) -> list[Row]:
     return rows[request.skip : request.skip + (request.limit or ROWS)]
 
 
-def sort_by_column(request: ListRequest, rows: Iterable[Row]) -> list[Row]:
+def sort_by_column[Row](request: ListRequest, rows: Iterable[Row]) -> list[Row]:
     """Sort `rows` by the request's `sort_by`, keeping the order of ties, and return the requested page."""
     return slice_page(
         request, sorted(rows, key=lambda row: _column_sort_value(row, request.sort_by), reverse=request.descending)
     )
 
 
-def sort_and_page(
+def sort_and_page[Row](
     request: ActivityRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
 ) -> list[Row]:
     """Sort `rows` in the order that the request asks for, and return the requested page. `name` and `busiest` are the

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from statistics import median_low
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from raftmq.node.monitoring.metric_history import INTERVAL_MS
 from raftmq.settings import QueueSettings
@@ -28,8 +28,7 @@ INSPECTED = 64
 """A sample looks at this many leases, ready messages and delayed messages, so its cost does not grow with the queue."""
 _TREND_SAMPLES_MAX = 90
 
-State: TypeAlias = monitoring_pb2.QueueState.ValueType
-KeyT = TypeVar("KeyT")
+type State = monitoring_pb2.QueueState.ValueType
 
 
 class QueueExpectations(NamedTuple):
@@ -285,7 +284,7 @@ def _blocked_state_or(suspect: SuspectMessage, otherwise: State) -> State:
     return monitoring_pb2.QUEUE_STATE_BLOCKED_KEY if suspect.blocks_key else otherwise
 
 
-class QueueProgress(Generic[KeyT]):
+class QueueProgress[KeyT]:
     """The progress of the queues that this node serves."""
 
     def __init__(self) -> None:

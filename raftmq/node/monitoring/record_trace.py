@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from raftmq.common.ids import GroupId, LogIndex, QueueId
 from raftmq.core.partition import commands
@@ -52,7 +51,7 @@ DROPPED = "dropped from the dead letters"
 MOVED = "dropped from the dead letters, or moved to their topic"
 IN_TRANSACTION = "in a transaction, and will be redelivered if that is aborted"
 
-Kind: TypeAlias = "monitoring_pb2.RecordEventKind.ValueType"
+type Kind = monitoring_pb2.RecordEventKind.ValueType
 _KINDS: Mapping[SettleKind, Kind] = {
     SettleKind.ACK: monitoring_pb2.RECORD_EVENT_KIND_ACKNOWLEDGED,
     SettleKind.RELEASE: monitoring_pb2.RECORD_EVENT_KIND_RELEASED,
@@ -143,7 +142,7 @@ def _decode_queue_ops(entry: LogEntry) -> Iterator[QueueOp]:
                 yield from command.ops
         elif entry.kind is EntryKind.DATA and entry.version == VERDICTS_VERSION:
             yield from read_settlements(entry.inline)
-    except (PoisonEntry, ValueError):
+    except PoisonEntry, ValueError:
         return  # the replica that applies the entry reports the error
 
 

@@ -7,9 +7,11 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any
 
+from google.protobuf.message import Message
+
 from raftmq.common.auth.principals import NODE, Caller
 from raftmq.common.ids import NodeId
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -32,7 +34,7 @@ class AllNodes:
         """Return the identity for sub-requests: the caller if ACLs are enforced, and otherwise this node."""
         return NODE if self._dispatcher.authorizer is None else context.caller
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT, context: CallContext, caller: Caller | None = None
     ) -> list[ResponseT]:
         """Call `method` on every node and return the responses that arrive in time."""

@@ -29,6 +29,6 @@ def can_accept_calls(server: aio.Server) -> bool:
         core._MethodResolver([], {})
         core._ServicerContext(None, None, None, None)
         has_core_server = isinstance(cast(Any, server)._server, core.AioServer)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False
     return parameters == _PARAMETERS and has_core_server and hasattr(core, "_RequestCallError")

@@ -201,7 +201,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return call
 
     def _with_request_stream(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
-        async def messages(caller: AdmittedCaller, context: Context) -> AsyncGenerator[Any, None]:
+        async def messages(caller: AdmittedCaller, context: Context) -> AsyncGenerator[Any]:
             """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
             arrives."""
             data = await self._request_receiver.message(context, (caller.user, method))
@@ -234,7 +234,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             raise InvalidArgument("the request cannot be parsed") from None
 
 
-def _as_writing_handler(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> Behaviour:
+def _as_writing_handler(behaviour: Callable[[Any, Context], AsyncGenerator[Any]]) -> Behaviour:
     """Adapt a streaming gRPC handler that yields its responses to one that writes them."""
 
     async def call(request: Any, context: Context) -> None:

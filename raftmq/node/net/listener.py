@@ -9,7 +9,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from raftmq.common.tls.node_credentials import ListenerSecurity
 from raftmq.common.tls.server import ServerTls
@@ -30,10 +30,7 @@ class ListenerServer(Protocol):
         """Use a new TLS context for new connections."""
 
 
-ServedT = TypeVar("ServedT", bound=ListenerServer)
-
-
-class ClientPort(Generic[ServedT]):
+class ClientPort[ServedT: ListenerServer]:
     """A client listener with a server for TLS, a server for plain text, or both.
 
     `serve` creates a server from a factory of TLS contexts, or from None for plain text. For `allow_anonymous`, see

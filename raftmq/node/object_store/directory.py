@@ -9,7 +9,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from raftmq.node.object_store.interface import (
     AccessDenied,
@@ -22,7 +21,6 @@ from raftmq.node.object_store.interface import (
 from raftmq.node.storage.atomic_file import open_private
 from raftmq.node.storage.sync_checkpoint import sync_directory
 
-T = TypeVar("T")
 THREADS = 8
 
 
@@ -109,7 +107,7 @@ class DirectoryStore:
             for folder in path.relative_to(self._root).parents[:-1]:
                 (self._root / folder).rmdir()
 
-    async def _run_in_thread(self, key: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread[T](self, key: str, work: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._idle_threads.acquire()
@@ -122,12 +120,12 @@ class DirectoryStore:
         except TimeoutError:
             raise StoreUnavailable(f"{self._root} did not respond within {self._timeout_s:g} s", key) from None
 
-    def _on_thread_done(self, running: asyncio.Future[T]) -> None:
+    def _on_thread_done[T](self, running: asyncio.Future[T]) -> None:
         self._idle_threads.release()
         if not running.cancelled():
             running.exception()  # its caller may have timed out, and has then reported that instead
 
-    def _translate_os_errors(self, key: str, work: Callable[[], T]) -> T:
+    def _translate_os_errors[T](self, key: str, work: Callable[[], T]) -> T:
         try:
             return work()
         except (FileNotFoundError, IsADirectoryError) as error:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from raftmq.node.object_store.interface import ObjectInfo, ObjectStore, StoreUnavailable
-
-T = TypeVar("T")
 
 OUTAGE_MAX_S = 900.0
 FIRST_PAUSE_S = 0.1
@@ -47,7 +44,7 @@ class RetryingStore:
     async def delete(self, key: str) -> None:
         await self._run_with_retries(lambda: self._store.delete(key))
 
-    async def _run_with_retries(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _run_with_retries[T](self, request: Callable[[], Awaitable[T]]) -> T:
         now = asyncio.get_running_loop().time
         pause_s = FIRST_PAUSE_S
         since: float | None = None

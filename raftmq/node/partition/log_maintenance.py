@@ -26,7 +26,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from raftmq.common.aligned_timers import next_aligned_tick
 from raftmq.common.frozen_dataclass import frozen
@@ -57,7 +56,6 @@ from raftmq.node.replica.settings import ReplicaSettings
 COPIED_BYTES_MAX = 256 * 1024
 COPIED_SHARE = 4
 """More than this many bytes of messages in flight are copied only to remove this many times as many records."""
-T = TypeVar("T")
 
 RECLAIM_BYTES = 1024 * 1024
 """Entries that were kept only for lagging replicas get a trim of their own once they reach this size."""
@@ -574,7 +572,7 @@ def _first_trim_step(replica: Replica, command: TrimCommand) -> TrimCommand:
     return command if start == wanted else TrimCommand(start)
 
 
-def _set_or_remove(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
+def _set_or_remove[T](settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
     if value is None:
         settings.pop(group_id, None)
     else:

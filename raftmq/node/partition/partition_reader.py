@@ -8,7 +8,6 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from raftmq.common.frozen_dataclass import frozen
@@ -36,8 +35,6 @@ from raftmq.node.replica.tiers.remote_log import RemoteLog, raise_no_tiered_stor
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, await_with_priority, current_flow, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
-
-T = TypeVar("T")
 
 
 class Visibility(IntEnum):
@@ -387,7 +384,7 @@ class PartitionReader:
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
 
-    async def _run_limited_disk_read(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _run_limited_disk_read[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` when the connection has few enough others. The caller continues without waiting for a turn, so
         that it counts the result's memory at once."""
         if (flow := current_flow()) is None:

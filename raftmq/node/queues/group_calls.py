@@ -304,7 +304,7 @@ class GroupCalls:
             async with asyncio.timeout(timeout_ms / 1000):
                 while (state := await self.register()).frontier <= offset:
                     await self.enqueue_step(state, offset + 1)
-        except (TimeoutError, DeadlineExceeded):
+        except TimeoutError, DeadlineExceeded:
             detail = "the queue group did not enqueue the record in time"
             raise DeadlineExceeded(detail, outcome=Outcome.NOT_APPLIED) from None
 

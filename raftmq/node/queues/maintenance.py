@@ -322,7 +322,7 @@ class QueueMaintenance:
                     await driver.execute(ops, STEP_TIMEOUT_MS)
                 if len(ops) < len(pinned):
                     return
-        except (RaftmqError, TimeoutError):
+        except RaftmqError, TimeoutError:
             return  # the trim will be tried again
 
     async def _enqueue_all(self, partition: GroupId, driver: QueueDriver, below: Offset) -> None:

@@ -278,7 +278,7 @@ class Records:
         """
         try:
             batch = await self.batch_at(offset)
-        except (NotLeader, NotReady):
+        except NotLeader, NotReady:
             raise
         except RaftmqError as error:
             return error

@@ -28,7 +28,6 @@ from functools import partial
 from operator import attrgetter, itemgetter
 from queue import Empty, SimpleQueue
 from statistics import median_low
-from typing import TypeVar
 
 import structlog
 
@@ -48,8 +47,6 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
-
-T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 _must_sync = attrgetter("must_sync")
@@ -212,11 +209,11 @@ class Driver:
         read = partial(self._store.read_entries, generation, first, last, max_bytes)
         return await self._run_on_reader_thread(read, generation, f"the log from entry {first} on", index=first)
 
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+    async def read[T](self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Run `work` on a reader thread and return its result. Raises DataLoss if the stored data cannot be read."""
         return await self._run_on_reader_thread(partial(work, self._store), generation, what)
 
-    async def _run_on_reader_thread(
+    async def _run_on_reader_thread[T](
         self,
         read: Callable[[], T],
         generation: Generation,

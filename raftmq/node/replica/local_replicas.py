@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
 from raftmq.core.raft import errors as raft
@@ -24,12 +23,10 @@ from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 
-T = TypeVar("T")
-
 OVERLOAD_RETRY_MS = 50
 
 
-def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
+def complete_future[T](future: asyncio.Future[T], answer: T | RaftmqError) -> None:
     """Complete `future` with a result or an error, unless it is already done or cancelled."""
     if future.done():
         return
@@ -199,7 +196,7 @@ class LocalReplicas(ReplicaManager):
         return self._clock.wall_ms()
 
 
-async def _await_with_timeout(
+async def _await_with_timeout[T](
     answer: asyncio.Future[T], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN
 ) -> T:
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -17,8 +17,6 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.tiers.stored_segment import read_compacted_records
-
-T = TypeVar("T")
 
 STEP_BYTES, STEP_ENTRIES = 256 * 1024, 128
 """The most that one read takes, so that it holds the GIL for about a millisecond."""
@@ -134,7 +132,7 @@ class ReplicaScan:
             step, position = result
             yield step
 
-    async def _read(self, work: Callable[[Store], T], is_stored: Callable[[], bool]) -> T | None:
+    async def _read[T](self, work: Callable[[Store], T], is_stored: Callable[[], bool]) -> T | None:
         """Return the result of `work`, or None if it failed because the data was removed meanwhile.
 
         Raises StorageError after two failures, because a single one may be a transient bit flip.
@@ -167,7 +165,7 @@ def applied_and_stored(replica: Replica) -> LogIndex:
     return min(replica.machine.applied_index, replica.node.persisted_index)
 
 
-def _result_or_storage_error(work: Callable[[Store], T], store: Store) -> T | StorageError:
+def _result_or_storage_error[T](work: Callable[[Store], T], store: Store) -> T | StorageError:
     try:
         return work(store)
     except StorageError as error:

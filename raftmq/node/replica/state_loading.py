@@ -15,7 +15,9 @@ CreateMachine = Callable[[GroupId, TopicKind], Machine]
 """Returns an empty state machine for a Raft group."""
 
 
-def load_machine(create_machine: CreateMachine[Machine], row: ReplicaRow, store: StateSource) -> Machine:
+def load_machine[Machine: StateMachine](
+    create_machine: CreateMachine[Machine], row: ReplicaRow, store: StateSource
+) -> Machine:
     """Load the state, except the rows that the machine leaves on disk. Raises StorageError if it is damaged."""
     machine = create_machine(row.group, row.kind)
     try:

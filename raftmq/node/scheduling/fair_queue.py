@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from heapq import heappop, heappush
 from math import inf
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from raftmq.node.scheduling.load_history import WorkClass
@@ -23,8 +22,6 @@ none of them waits for the busy members to have a turn each."""
 ALL_CREDIT_S = 10 * CREDIT_S
 """The waiting members share this much credit, so that a wave of them cannot hold up those that have none. Those that
 arrived early in a wave keep their larger part for one step."""
-
-StepT = TypeVar("StepT")
 
 
 class _Member:
@@ -40,10 +37,7 @@ class _Member:
         """Whether the member is in its level's heap, or is being served."""
 
 
-MemberT = TypeVar("MemberT", bound=_Member)
-
-
-class _VirtualTimeHeap(Generic[MemberT]):
+class _VirtualTimeHeap[MemberT: _Member]:
     """The members that have waiting steps, by tag, and then in order of arrival."""
 
     __slots__ = ("_count", "_virtual_time", "_with_credit", "heap")
@@ -81,7 +75,7 @@ class _VirtualTimeHeap(Generic[MemberT]):
             self.add(member)
 
 
-class Lane(_Member, Generic[StepT]):
+class Lane[StepT](_Member):
     """The waiting steps of one connection and class, in order of arrival."""
 
     __slots__ = ("steps", "user", "work_class")
@@ -93,7 +87,7 @@ class Lane(_Member, Generic[StepT]):
         self.user: _User[StepT] | None = None
 
 
-class _User(_Member, Generic[StepT]):
+class _User[StepT](_Member):
     __slots__ = ("__weakref__", "lanes", "owed_s")
 
     def __init__(self) -> None:
@@ -107,7 +101,7 @@ class _User(_Member, Generic[StepT]):
         """How much less than `NEW_SHARE` its new work has had while both classes were waiting."""
 
 
-class FairQueue(Generic[StepT]):
+class FairQueue[StepT]:
     """The waiting steps of all connections. Each ``take`` must be followed by ``charge_step``."""
 
     def __init__(self) -> None:

@@ -24,13 +24,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftmq.node.scheduling.fair_queue import FairQueue, Lane
 from raftmq.node.scheduling.load_history import Client, LoadHistory
 from raftmq.node.scheduling.load_history import WorkClass as WorkClass
-
-T = TypeVar("T")
 
 BUDGET_S = 0.005
 """The time for clients' work in one pass. A step that has begun is finished, or reaches a ``pause``."""
@@ -94,11 +92,11 @@ class Flow:
             return left_s
         return max(0.0, round(left_s + self.scheduler.timeout_extension_s(elapsed_s, self.client.user), 3))
 
-    def task(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Coroutine[Any, Any, T]:
+    def task[T](self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Coroutine[Any, Any, T]:
         """Return the coroutine for a new task that runs `work` in this flow. Tasks that it creates inherit the flow."""
         return _ScheduledCoroutine(work, self, work_class)
 
-    def run(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Awaitable[T]:
+    def run[T](self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Awaitable[T]:
         """Return an awaitable that runs `work` in this flow, within the current task."""
         step = _running.step
         return (
@@ -273,7 +271,7 @@ class _Step:
         self.is_prompt = False
         """Whether the task's next step runs without waiting."""
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         scheduler = self.flow.scheduler
         _running.step = self
         self.began_s = scheduler.clock()
@@ -293,7 +291,7 @@ class _CurrentStep(threading.local):
 _running = _CurrentStep()
 
 
-class _ScheduledCoroutine(_Step, Coroutine[Any, Any, T], Generic[T]):
+class _ScheduledCoroutine[T](_Step, Coroutine[Any, Any, T]):
     """A coroutine that resumes another one only when it has its turn."""
 
     __slots__ = ("_error", "_work")
@@ -359,7 +357,7 @@ class _Turn:
         self._asyncio_future_blocking = True
         self._step = step
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield self
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
@@ -397,7 +395,7 @@ def _create_task(
     return asyncio.Task(work, loop=loop, **options) if factory is None else factory(loop, work, **options)
 
 
-async def _run_in_flow(step: _Step, work: Coroutine[Any, Any, T], flow: Flow, work_class: WorkClass) -> T:
+async def _run_in_flow[T](step: _Step, work: Coroutine[Any, Any, T], flow: Flow, work_class: WorkClass) -> T:
     before = step.flow, step.work_class
     step.flow = flow
     step.work_class = work_class
@@ -454,7 +452,7 @@ async def pause() -> None:
         await _Turn(step)
 
 
-async def iterate_with_pauses(items: Iterable[T] | None) -> AsyncIterator[T]:
+async def iterate_with_pauses[T](items: Iterable[T] | None) -> AsyncIterator[T]:
     """Iterate over `items` with a ``pause`` after each. Use it for loops whose length a client controls."""
     for item in items or ():
         yield item
@@ -470,7 +468,7 @@ async def switch_work_class(work_class: WorkClass) -> None:
             await _Turn(step)
 
 
-async def await_with_priority(result: Awaitable[T]) -> T:
+async def await_with_priority[T](result: Awaitable[T]) -> T:
     """Await `result`, and continue without waiting for a turn if it suspends only once.
 
     Use it where a wait would keep something scarce or unaccounted, and ``pause`` as soon as that is dealt with.

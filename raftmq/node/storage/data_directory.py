@@ -186,7 +186,7 @@ def exists(path: Path) -> bool:
     """Raise OSError if that is unknown. ``os.path.lexists`` would return False, and good data could be replaced."""
     try:
         os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

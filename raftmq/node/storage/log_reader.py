@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry, crc32c
@@ -26,8 +25,6 @@ from raftmq.node.storage.keys import (
 )
 from raftmq.node.storage.rocksdb_wrapper import Cursor, Database
 from raftmq.node.storage.row_codec import OffsetRow, decode_offset_row
-
-T = TypeVar("T")
 
 _ENTRIES_PER_TURN = 64
 """A background read releases the GIL after this many entries. Otherwise the event loop would wait 5 ms for it."""
@@ -78,7 +75,7 @@ class StoredLogs:
     def compacted_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.HELD, [compacted_segment_key(generation, key) for key in keys])
 
-    def _release_cursor_after(self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
+    def _release_cursor_after[T](self, cursor: Cursor, items: Iterator[T]) -> Iterator[T]:
         """Yield from `items`, and release `cursor` at the end."""
         try:
             yield from items

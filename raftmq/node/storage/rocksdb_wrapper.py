@@ -33,7 +33,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -115,9 +115,6 @@ class Batch:
         """Delete every key in [begin, end), which must not be empty or inverted."""
         assert begin < end, f"inverted range in {family}: {begin.hex()} .. {end.hex()}"
         self.raw.delete_range(begin, end, self._column_families[family])
-
-
-T = TypeVar("T")
 
 
 class TooManySkips(StorageError):
@@ -219,7 +216,9 @@ class Cursor:
         return key, iterator.value()
 
 
-def _repair_and_repeat(read: Callable[[], T], error: Exception, repair: Callable[[Exception], object], what: str) -> T:
+def _repair_and_repeat[T](
+    read: Callable[[], T], error: Exception, repair: Callable[[Exception], object], what: str
+) -> T:
     """Repeat a read that has failed with `error`. An error names only one file, and a read may meet several."""
     for _ in range(_REPAIRS_PER_READ):
         _raise_unless_damage(error)

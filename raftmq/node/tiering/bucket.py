@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import structlog
 
@@ -42,7 +42,6 @@ from raftmq.node.tiering.losses import DAMAGED, MISSING, LostSegments
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 REQUESTS_MAX = 32
 """The maximum number of reads in flight."""
@@ -68,7 +67,7 @@ _Place = tuple[str, int, int]
 class OffLoopRunner(Protocol):
     """Runs a function off the event loop."""
 
-    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 class Bucket:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from enum import IntEnum
 from functools import lru_cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import DecodeError
 
@@ -59,9 +59,6 @@ WALL_MS_MAX = 2**48
 """In milliseconds since 1970, this is the year 10889."""
 PORT_MAX = 65_535
 LARGE_ENTRY_BYTES = 64 * 1024
-
-_Wire = TypeVar("_Wire")
-_Domain = TypeVar("_Domain")
 
 
 class MalformedFrame(ValueError):
@@ -323,7 +320,7 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
     return DecodedFrame(Frame(heartbeat, ack, tuple(messages), notices), tuple(faults))
 
 
-def _decode_or_skip(faults: list[str], decode: Callable[[_Wire], _Domain], wire: _Wire) -> _Domain | None:
+def _decode_or_skip[Wire, Domain](faults: list[str], decode: Callable[[Wire], Domain], wire: Wire) -> Domain | None:
     """Return the decoded part of a frame. If it is invalid, add the reason to `faults` and return None."""
     try:
         return decode(wire)

@@ -58,7 +58,7 @@ class PathDialer:
                 await close_connection(connection)
         except Unimplemented:
             return True  # This is the answer of an older release.
-        except (OSError, RaftmqError):
+        except OSError, RaftmqError:
             return False
         return True
 

@@ -183,7 +183,7 @@ def parse_stored_declaration(label: str) -> Declaration | None:
         )
         is_sound = is_sound and _integer_range_validator(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return None
     return declared if is_sound else None
 

@@ -129,5 +129,5 @@ class AmqpNode:
             if method == PUT:
                 return self._remote_server.put(request)
             return await self._remote_server.answer(request)
-        except (DecodeError, AmqpError, ValueError):
+        except DecodeError, AmqpError, ValueError:
             raise InvalidArgument(f"the payload is not a valid {method} request") from None

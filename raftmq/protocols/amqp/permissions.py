@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
-from raftmq.common.rpc import AnyMethod, Method, RequestT
+from raftmq.common.rpc import AnyMethod, Method
 from raftmq.protocols.amqp.declarations import GROUP
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
@@ -21,7 +21,7 @@ class Permission:
 
     __slots__ = ("method", "queue", "request")
 
-    def __init__(self, method: Method[RequestT, Any], request: RequestT, queue: str = "") -> None:
+    def __init__[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT, queue: str = "") -> None:
         self.method: AnyMethod = method
         self.request: Message = request
         self.queue = queue

@@ -86,7 +86,7 @@ class Route:
         requested = envelope.headers.get("x-delay", 0) if self.may_delay else 0
         try:
             return int(min(max(float(requested), 0), DELAY_MS_MAX))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return 0
 
 

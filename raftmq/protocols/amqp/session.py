@@ -9,10 +9,12 @@ from __future__ import annotations
 import base64
 from collections.abc import Sequence
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import Caller
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
@@ -172,7 +174,9 @@ class AmqpSession(ClientContext):
         except RaftmqError as error:
             await self.with_audit(permission.method, permission.request, _raise(error))
 
-    async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def change[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Make a call that changes the cluster's metadata, and retry it during a failover."""
         return await self.call(method, request, int(METHOD_S * 1000), retry=True)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -25,7 +25,6 @@ from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
 """The first and the longest pause before a retry."""
 EVENTS = (
@@ -81,7 +80,7 @@ class AmqpContext:
         """Return the flow of the client whose request is being handled, or else that of the node's own work."""
         return current_flow() or self.calls.scheduler.background
 
-    def spawn(
+    def spawn[T](
         self,
         work: Coroutine[Any, Any, T],
         flow: Flow | None = None,

@@ -11,7 +11,7 @@ import random
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from raftmq.protocols.amqp.wire import request_types
 
 
-_BindingRequest: TypeAlias = (
+type _BindingRequest = (
     "request_types.QueueBind | request_types.QueueUnbind | request_types.ExchangeBind | request_types.ExchangeUnbind"
 )
 _RESERVED = "amq."

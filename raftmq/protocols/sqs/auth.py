@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import TypeVar
 
 from aiohttp import web
 
@@ -30,7 +29,6 @@ from raftmq.protocols.sqs.signatures import (
     string_to_sign,
 )
 
-T = TypeVar("T")
 CATCH_UP_MS = 500
 
 
@@ -108,7 +106,7 @@ class RequestAuthenticator:
                 "The secret access key is wrong, or the request was modified in transit."
             ) from None
 
-    async def run_until_revoked(self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
+    async def run_until_revoked[T](self, signed: SignedRequest | None, operation: Awaitable[T]) -> T:
         """Await `operation`. If the request's access key is revoked meanwhile, cancel it and raise SqsError."""
         if signed is None:
             return await operation

@@ -108,7 +108,7 @@ class SqsConnection(web.RequestHandler):
             return await self._read_body_within_budget(request)
         except TimeoutError:
             raise SqsError("RequestTimeout", f"The request body was not received within {BODY_S:.0f} s.", 408) from None
-        except (HttpProcessingError, web.RequestPayloadError):
+        except HttpProcessingError, web.RequestPayloadError:
             raise SqsError(
                 "MalformedInput", "The request body does not match the length or encoding in its headers."
             ) from None
@@ -139,7 +139,7 @@ class SqsConnection(web.RequestHandler):
                 async with ClientTimeout(BODY_S, self.flow):
                     await response.prepare(request)
                     await response.write_eof()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             self.abort()
 
 

@@ -245,7 +245,7 @@ class MoveTaskRunner:
             while (due_move := self._running_move_if_leader(name)) is not None and due_move[1].id == task:
                 try:
                     await run.step(*due_move)
-                except (RaftmqError, SqsError):
+                except RaftmqError, SqsError:
                     await asyncio.sleep(PAUSE_S)
         except Exception as error:  # noqa: BLE001  one task must not end the node
             _log.error("the sqs port failed with a bug", exc_info=error)
@@ -328,7 +328,7 @@ class _MoveExecution:
                 await session.call(rpc_methods.ACK, acks, group=single_partition_raft_group(source), retry=True)
                 left.difference_update(acks.tokens)
                 self._context.messages["moved"] += len(messages)
-        except (RaftmqError, SqsError):
+        except RaftmqError, SqsError:
             await self._release_messages(source, left)
             raise
         await self._release_messages(source, left)

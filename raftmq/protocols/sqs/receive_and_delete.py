@@ -225,7 +225,7 @@ def _parse_receipt_handle(queue: Queue, group: bytes, handle: object, *, is_batc
             token = data[_GROUP_BYTES:]
             if data.startswith(group) and partition_of_token(token, 0) < len(queue.topic.partitions):
                 return token
-        except (ValueError, InvalidArgument):
+        except ValueError, InvalidArgument:
             pass
     problem = f'"{format_value(handle)}" is not a valid receipt handle' if is_batch else "is invalid"
     return SqsError("ReceiptHandleIsInvalid", f"The input receipt handle {problem}.")

@@ -8,11 +8,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.protocols.sqs.errors import SqsError, invalid_parameter_error, missing_parameter_error
 
-T = TypeVar("T")
 Json = dict[str, Any]
 ENTRIES_MAX = 10
 VALUES_MAX = 4_000
@@ -29,7 +28,7 @@ def parse_json_object(data: bytes | str) -> Json | None:
     try:
         source = data if isinstance(data, str) else data.decode()
         document = json.loads(source) if _is_within_value_limit(source) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return document if isinstance(document, dict) else None
 
@@ -62,7 +61,7 @@ def required_text(params: Json, name: str) -> str:
     return value
 
 
-def number(params: Json, name: str, low: int, high: int, default: T) -> int | T:
+def number[T](params: Json, name: str, low: int, high: int, default: T) -> int | T:
     value = params.get(name)
     if value is None:
         return default

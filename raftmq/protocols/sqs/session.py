@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller
 from raftmq.common.ids import GroupId
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import NotReady, UnexpectedVersion
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -74,7 +76,7 @@ class SqsSession(ClientContext):
     def is_closing(self) -> bool:
         return self.context.is_closing
 
-    def _attempt(
+    def _attempt[RequestT: Message, ResponseT: Message](
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,

@@ -111,7 +111,7 @@ def parse_signature(head: RequestHead, now_s: float) -> UnverifiedSignature | No
 def _http_date_to_amz_date(date: str) -> str:
     try:
         return f"{parsedate_to_datetime(date):%Y%m%dT%H%M%SZ}"
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return ""
 
 

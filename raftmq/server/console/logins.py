@@ -239,7 +239,7 @@ async def _read_json_fields(request: web.Request, *names: str) -> list[str]:
     """Return fields of the JSON object in the request's body. A missing field is empty."""
     try:
         fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     if not isinstance(fields, dict) or not all(isinstance(fields.get(name, ""), str) for name in names):
         raise InvalidArgument(f"the request must be a JSON object with strings for: {', '.join(names)}")
@@ -251,7 +251,7 @@ async def _read_credentials(request: web.Request) -> tuple[str, str]:
         fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
         user = fields["user"]
         password = fields["password"]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise InvalidArgument("a login request must be a JSON object with a user and a password") from None
     if not isinstance(user, str) or not isinstance(password, str) or ":" in user:
         raise InvalidArgument("the user and the password must be strings, and the user must not contain ':'")

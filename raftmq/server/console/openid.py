@@ -91,7 +91,7 @@ class LoginAttempt:
         """Parse the result of `encode`. Raises Unauthenticated if the cookie is missing or damaged."""
         try:
             fields = json.loads(base64.urlsafe_b64decode(cookie + "=="))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             fields = None
         match fields:
             case [str(secret), str(issuer), str(redirect_url), str(page)] if secret.isascii():
@@ -252,7 +252,7 @@ class Provider:
     def _require_https_endpoint(self, metadata: dict[str, Any], name: str) -> URL:
         try:
             url = URL(metadata[name])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             url = URL()
         if url.scheme != "https" or not url.host or url.user or url.password:
             raise self._unavailable_error(f"its '{name}' is not an https address")
@@ -277,7 +277,7 @@ class Provider:
             raise self._unavailable_error("this node cannot reach it", error) from None
         try:
             document = json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         return response.status, document if isinstance(document, dict) else {}
 

@@ -7,10 +7,12 @@ from collections.abc import Container, Mapping, Sequence
 from enum import Enum
 from typing import Any, Protocol
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.errors import AlreadyExists, RaftmqError
@@ -34,7 +36,9 @@ Inventory = dict[Identity, Mapping[str, Value]]
 class Call(Protocol):
     """Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
 
-    async def __call__(self, method: Method[RequestT, ResponseT], request: RequestT, /) -> ResponseT: ...
+    async def __call__[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT, /
+    ) -> ResponseT: ...
 
 
 class ResourceState(Enum):

@@ -47,7 +47,7 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     """
     try:
         document = json.loads(file.read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return load_resources(file)
     # raftmq's format has mappings under the keys that the two formats share.
     keys = export_schema.Definitions.model_fields

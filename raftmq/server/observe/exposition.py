@@ -34,7 +34,9 @@ def render_metrics(readings: Readings) -> bytes:
                 lines += _histogram_lines(metric.name, metric.labels, [*map(escape, label_values)], spread)
         else:  # by column, so that no Python code runs for each series
             columns = [map(escape, column) for column in zip(*labels, strict=True)]
-            lines += map(_sample_line_formatter(metric.name, metric.labels), map(number, values), *columns)
+            lines += map(
+                _sample_line_formatter(metric.name, metric.labels), map(number, values), *columns, strict=False
+            )
     return "".join(lines).encode()
 
 

@@ -66,7 +66,9 @@ class MessageOutcomeCounters:
             before = last.get(queue, _NOTHING) if is_known else counted
             sums = self._totals_by_queue.setdefault(name, _NOTHING)
             if counted != before:
-                self._totals_by_queue[name] = tuple(map(add, sums, map(sub, counted, before)))
+                self._totals_by_queue[name] = tuple(
+                    map(add, sums, map(sub, counted, before, strict=False), strict=False)
+                )
         self._current_readings[replica.id] = term, now
 
     def finish_scrape(self, places: Collection[Place]) -> Mapping[Place, Sequence[int]]:

@@ -77,7 +77,7 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: MessageOutcomeCou
                 hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
                 log_tick = log_tick_now(replica, machine, node_core.queues.clock) if group.breaker_until else 0
                 levels = read_gauges(group, machine.next_offset - group.frontier - hidden, log_tick)
-                sums[labels] = QueueGauges(*map(add, sums[labels], levels)) if labels in sums else levels
+                sums[labels] = QueueGauges(*map(add, sums[labels], levels, strict=False)) if labels in sums else levels
         if is_led and replica.can_serve():
             outcomes.read(replica, counted)
     readings.put(metrics.QUEUE_HELD, held)

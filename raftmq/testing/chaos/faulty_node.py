@@ -24,7 +24,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from raftmq.common.ids import BootCount, GroupId, NodeId
@@ -46,8 +46,6 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.transport.server import ForwardHandler, IdentifyHandler, PeerServer
 from raftmq.testing.chaos.node_faults import VARIABLE, FaultCounterCell, Order, SharedCounters, Write, is_marked
 
-RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT")
 REMEMBERED = 2_000
 """The number of frames kept for replay, which is about ten seconds of a busy node's traffic."""
 LATE_S = (0.002, 0.08)
@@ -133,7 +131,7 @@ class FaultyReceiver:
         if self._held_frames:
             asyncio.get_running_loop().call_later(LOOK_S, self._deliver_held_frames)
 
-    def wrap_handler(
+    def wrap_handler[RequestT, AnswerT](
         self, answer: Callable[[RequestT], Awaitable[AnswerT]], caller: Callable[[RequestT], int]
     ) -> Callable[[RequestT], Awaitable[AnswerT]]:
         """Wrap the handler of a peer call, so that the call is delayed or hangs while the link to its caller is slow or
@@ -150,8 +148,8 @@ class FaultyReceiver:
         return answer_with_faults
 
     async def parts(
-        self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart, None]
-    ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
+        self, node: int, parts: AsyncGenerator[peer_pb2.SnapshotPart]
+    ) -> AsyncGenerator[peer_pb2.SnapshotPart]:
         """Yield the chunks of a snapshot that `node` fetches. Cutting the link stops the transfer for good."""
         await self._delay_call_from(node)
         async with aclosing(parts):
@@ -207,7 +205,7 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
 
     async def around_fetch(
         server: PeerServer, request: peer_pb2.FetchSnapshotRequest, call: Any
-    ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
+    ) -> AsyncGenerator[peer_pb2.SnapshotPart]:
         # The snapshot handler does not know which node is fetching, so the call itself is wrapped.
         async with aclosing(layers[server].parts(request.from_node, fetch(server, request, call))) as parts:
             async for part in parts:

@@ -69,7 +69,7 @@ class HangingStoreHistory:
             "deliveries were not first attempts": sum(attempt > 1 for _, attempt in self.deliveries),
             "messages were never delivered": len(set(self.acknowledged) - {number for number, _ in self.deliveries}),
             "records were lost": len(set(self.acknowledged) - set(self.read)),
-            "records were read twice or out of order": sum(map(int.__ge__, self.read, self.read[1:])),
+            "records were read twice or out of order": sum(map(int.__ge__, self.read, self.read[1:], strict=False)),
         }
         return [f"{number} {what}" for what, number in counts.items() if number]
 

@@ -253,7 +253,7 @@ def parse_toxiproxy_version(answer: bytes) -> str:
     text = answer.decode(errors="replace").strip()
     try:
         return str(json.loads(text)["version"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return text
 
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.chaos import workloads
@@ -23,12 +23,10 @@ from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import LoadContext
 from raftmq.testing.history.jsonl_recorder import Recorder, worker_history_path
-from raftmq.testing.load.processes import ControlChannel, OutcomeT, Worker
-
-T = TypeVar("T")
+from raftmq.testing.load.processes import ControlChannel, Worker
 
 
-class LoadProcess(Worker[OutcomeT]):
+class LoadProcess[OutcomeT](Worker[OutcomeT]):
     preloaded = (__name__, "raftmq.testing.chaos.faults.burst")
 
 
@@ -109,7 +107,7 @@ class Workloads:
         else:
             await self.add(name, planned_rate(plan), start, **overrides)
 
-    async def run_in_each_process(self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
+    async def run_in_each_process[T](self, phase: Callable[[WorkloadRunner], Awaitable[T]]) -> list[T]:
         """Run a method of ``WorkloadRunner`` in all processes at once, and return the results."""
         return await asyncio.gather(
             phase(self._main_process_runner), *(process.call(phase) for process, _ in self._processes)

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from raftmq.errors import RaftmqError
-
-Receipt = TypeVar("Receipt")
 
 
 class Abort(Exception):
     """Raised inside a transaction's block to abort the transaction."""
 
 
-async def track_send(
+async def track_send[Receipt](
     enqueue: Awaitable[asyncio.Future[Receipt]],
     on_receipt: Callable[[Receipt], None],
     on_error: Callable[[BaseException], None],

@@ -21,18 +21,13 @@ from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection
-from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, ClassVar, Concatenate, Protocol
 
 import uvloop
 
 # Forking this process would copy locks held by gRPC's threads, so workers fork from a server that only imports.
 _CONTEXT = multiprocessing.get_context("forkserver")
 _TERMINATE_SECONDS = 5.0
-
-Outcome = TypeVar("Outcome", covariant=True)
-OutcomeT = TypeVar("OutcomeT")
-ResultT = TypeVar("ResultT")
-Arguments = ParamSpec("Arguments")
 
 
 class LoadError(Exception):
@@ -75,7 +70,7 @@ class ControlChannel:
     def receive_signal(self, load: asyncio.Task[Any]) -> None:
         try:
             word, content = self._connection.recv()
-        except (EOFError, OSError):  # the main process is gone, and the rest is not needed
+        except EOFError, OSError:  # the main process is gone, and the rest is not needed
             asyncio.get_running_loop().remove_reader(self._connection.fileno())
             signal.setitimer(signal.ITIMER_REAL, _TERMINATE_SECONDS)  # ends this process even if a task does not stop
             load.cancel()
@@ -89,7 +84,7 @@ class ControlChannel:
             self.ending.set()
 
 
-class Load(Protocol[Outcome]):
+class Load[Outcome](Protocol):
     """A workload that runs in its own process. Both the workload and its result are pickled."""
 
     async def run(self, signals: ControlChannel) -> Outcome: ...
@@ -110,7 +105,7 @@ class _ControlMessageType(Enum):
     """The load failed. The message carries the error and its traceback as text."""
 
 
-class Worker(Generic[OutcomeT]):
+class Worker[OutcomeT]:
     """A child process that runs one workload. `close` must be called.
 
     The methods that wait for the process raise the error of `failure` if the workload has failed or the process died.
@@ -146,7 +141,7 @@ class Worker(Generic[OutcomeT]):
     def begin(self) -> None:
         self._connection.send((_ControlMessageType.BEGIN, None))
 
-    async def call(
+    async def call[**Arguments, ResultT](
         self,
         function: Callable[Concatenate[Any, Arguments], Awaitable[ResultT]],
         *arguments: Arguments.args,
@@ -201,7 +196,7 @@ class Worker(Generic[OutcomeT]):
 
         try:
             word, content = await asyncio.get_running_loop().run_in_executor(self._thread, exchange)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             await asyncio.to_thread(self._process.join, _TERMINATE_SECONDS)
             raise self._exit_error() from None
         if word is _ControlMessageType.FAILED:

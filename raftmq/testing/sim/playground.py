@@ -17,15 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raftmq.client.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import CutMode
-
-T = TypeVar("T")
 
 ELECTION_MS = 1_000
 FORM_S = 60.0
@@ -71,15 +69,15 @@ class Cluster:
         self._client_count += 1
         return self._cluster.create_client_in_process(self._client_process, f"user {self._client_count}")
 
-    def run(self, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
         """Run a coroutine to completion and return its result."""
         return self.wait(self.spawn(work), limit_s)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a coroutine, which runs whenever virtual time advances."""
         return self._client_process.start_task(work)
 
-    def wait(self, task: asyncio.Task[T], limit_s: float = 60.0) -> T:
+    def wait[T](self, task: asyncio.Task[T], limit_s: float = 60.0) -> T:
         """Advance time until the task is done, and return its result."""
         if not self._cluster.run(int(limit_s * 1_000_000), task.done):
             raise TimeoutError(f"the task did not finish within {limit_s} s of virtual time")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -31,10 +31,8 @@ from tests.support.mirrors import TOPIC, read, records_at, write
 
 pytestmark = pytest.mark.extended
 
-T = TypeVar("T")
 
-
-def call(cluster: Cluster, work: Callable[[Client], Awaitable[T]]) -> T:
+def call[T](cluster: Cluster, work: Callable[[Client], Awaitable[T]]) -> T:
     async def connected(client: Client) -> T:
         async with client:
             return await work(client)

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
-from typing import TypeVar, cast
+from typing import cast
 
 from grpc import aio
 
@@ -64,8 +64,6 @@ SINGLE = topic_record("single", [4], topic_id=2, max_batch_bytes=4096)
 LEADER_WAIT_S = LEADER_WAIT_MS / 1000
 LEADERS = {0: 1, 1: 1, 2: 2, 3: 1, 4: 1}
 """Leader of each group unless a test says otherwise: node 2 leads partition 1 of "orders", node 1 the rest."""
-
-Response = TypeVar("Response")
 
 
 @dataclass
@@ -197,7 +195,7 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
     return Node(host, cluster, calls, server, channel, coordinator, groups, clock, port, view, hops)
 
 
-async def rejection(call: Awaitable[Response]) -> RaftmqError:
+async def rejection[Response](call: Awaitable[Response]) -> RaftmqError:
     """Return the error that `call` raises. Fail if it succeeds."""
     try:
         answer = await call

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import TypeVar
 
 import pytest
 from google.protobuf.message import Message
@@ -15,8 +14,6 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, all_responses_or_raise, fan_out, is_error, partial_results
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
-
-Request = TypeVar("Request", bound=Message)
 
 
 async def double(number: int) -> int:
@@ -93,5 +90,5 @@ async def test_request_check_in_the_rpc_dispatcher_rejects_unary_forwarded_and_s
     assert (first.host.produced, first.host.asked, second.hops) == ([], [], [])
 
 
-async def stream_of(request: Request) -> AsyncIterator[Request]:
+async def stream_of[Request: Message](request: Request) -> AsyncIterator[Request]:
     yield request

@@ -65,7 +65,7 @@ async def forwarder_to(dispatcher: CallDispatcher, counts: CallCounts) -> AsyncI
     async def identify(_request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse()
 
-    async def send_snapshot(_group: GroupId, _index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def send_snapshot(_group: GroupId, _index: LogIndex) -> AsyncGenerator[SnapshotPart]:
         for part in list[SnapshotPart]():
             yield part
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, StoreId
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -17,8 +17,6 @@ from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import CutMode, NetworkConditions
 from raftmq.testing.sim.world.node import NodeProcess
-
-T = TypeVar("T")
 
 SECOND = 1_000_000
 ELECTION_MS = 500
@@ -106,7 +104,7 @@ class Nodes(SimCluster):
 
     # -- doing ---------------------------------------------------------------------------------------------------------
 
-    def do(self, number: int, work: Coroutine[Any, Any, T], seconds: float = 60) -> T:
+    def do[T](self, number: int, work: Coroutine[Any, Any, T], seconds: float = 60) -> T:
         """Run a coroutine on a node to its end."""
         return self.finish(self.process(number), work, seconds)
 
@@ -138,11 +136,8 @@ class Nodes(SimCluster):
         node.boot()
 
 
-NodesT = TypeVar("NodesT", bound=Nodes)
-
-
 @contextmanager
-def formed(cluster: NodesT) -> Iterator[NodesT]:
+def formed[NodesT: Nodes](cluster: NodesT) -> Iterator[NodesT]:
     """Start the cluster, and yield it once it has formed and its nodes have registered."""
     try:
         cluster.start()

@@ -53,7 +53,7 @@ async def until(world: World, done: Callable[[], bool]) -> None:
 
 
 async def run_snapshot_fetch(
-    world: World, down: int, leader: int, fetch: Callable[..., AsyncGenerator[SnapshotPart, None]]
+    world: World, down: int, leader: int, fetch: Callable[..., AsyncGenerator[SnapshotPart]]
 ) -> SnapshotReceiver:
     """Run one snapshot fetch to its end."""
     replicas = world.nodes[NodeId(down)].replicas
@@ -68,7 +68,7 @@ async def test_snapshot_receiver_installs_the_senders_snapshot(behind: tuple[Wor
     world, leader, down = behind
     source = sender(world, leader)
 
-    async def fetch(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def fetch(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart]:
         async for part in source.send(group, first):
             yield part
 
@@ -86,7 +86,7 @@ async def test_snapshot_transfer_resumes_after_the_source_fails(
     world, leader, down = behind
     source = sender(world, leader)
 
-    async def breaks(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def breaks(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart]:
         taken = 0
         async for part in source.send(group, first):
             yield part
@@ -108,7 +108,7 @@ async def test_snapshot_transfer_resumes_after_the_source_fails(
 async def test_truncated_snapshot_stream_is_not_installed(behind: tuple[World, int, int]) -> None:
     world, leader, down = behind
 
-    async def short(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def short(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart]:
         parts = [part async for part in sender(world, leader).send(group, first)]
         for part in parts[:-1]:
             yield part
@@ -126,7 +126,7 @@ async def test_snapshot_transfer_frees_the_senders_slot_if_the_receivers_disk_ha
     monkeypatch.setattr(transfer, "WRITTEN_TIMEOUT_S", 0.0)
     source = sender(world, leader)
 
-    async def fetch(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def fetch(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart]:
         parts = source.send(group, first)
         try:
             async for part in parts:

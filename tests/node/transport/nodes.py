@@ -164,7 +164,7 @@ class Node:
         await self.transport.close()
         await self.server.close()
 
-    async def send_snapshot(self, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def send_snapshot(self, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart]:
         self.snapshots_asked.append((group, from_index))
         for part in self.snapshot:
             if isinstance(part, Exception):

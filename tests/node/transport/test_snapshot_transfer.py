@@ -142,7 +142,7 @@ def test_corrupted_snapshot_part_decodes_or_raises_a_decode_error(part: Snapshot
     damaged = whole[:at] + bytes([whole[at] ^ data.draw(st.integers(1, 255))]) + whole[at + 1 :]
     try:
         decoded = decode_part(peer_pb2.SnapshotPart.FromString(damaged))
-    except (MalformedFrame, DecodeError):
+    except MalformedFrame, DecodeError:
         return
     assert isinstance(decoded, SnapshotPart)
 

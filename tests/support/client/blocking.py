@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import raftmq
 from raftmq.client.blocking import BlockingClient
 from tests.support.client.cluster import Cluster
 
-T = TypeVar("T")
 
-
-async def program(cluster: Cluster, work: Callable[[BlockingClient], T]) -> T:
+async def program[T](cluster: Cluster, work: Callable[[BlockingClient], T]) -> T:
     """Run `work` with a blocking client in a thread that has no event loop."""
 
     def main() -> T:

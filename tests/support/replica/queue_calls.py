@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import TypeVar
 
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
@@ -23,10 +22,8 @@ from raftmq.node.queues.request_types import (
 )
 from tests.support.replica.world import GROUP
 
-T = TypeVar("T")
 
-
-async def ask(queues: LocalQueues, group: QueueGroupRecord, call: Callable[[GroupCalls], Awaitable[T]]) -> T:
+async def ask[T](queues: LocalQueues, group: QueueGroupRecord, call: Callable[[GroupCalls], Awaitable[T]]) -> T:
     """Run a call on the leader of `group` and return its result."""
     return await call(await queues.group(GROUP, group))
 

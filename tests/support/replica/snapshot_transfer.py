@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss
 from raftmq.node.io_interfaces import StorageError, Store
 from tests.support.replica.world import World
-
-T = TypeVar("T")
 
 
 class Disk:
@@ -30,7 +27,7 @@ class Disk:
         except StorageError as error:
             raise DataLoss("gone") from error
 
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+    async def read[T](self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         await asyncio.sleep(0)
         try:
             return work(self._store)

@@ -216,7 +216,7 @@ def test_installing_the_peer_fault_injector_wraps_the_peer_servers_receiver_and_
     async def nobody(*_arguments: Any) -> Any:
         raise AssertionError
 
-    async def nothing(*_arguments: Any) -> AsyncGenerator[Any, None]:
+    async def nothing(*_arguments: Any) -> AsyncGenerator[Any]:
         yield await nobody()
 
     PeerServer("127.0.0.1:0", peer(1), "c", heard, nobody, nobody, nothing)
@@ -250,7 +250,7 @@ class Listener:
         self.asked.append(getattr(request, "from").node)
         return peer_pb2.IdentifyResponse(cluster_id="c")
 
-    async def _snapshot(self, group: GroupId, _index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def _snapshot(self, group: GroupId, _index: LogIndex) -> AsyncGenerator[SnapshotPart]:
         self.asked.append(group)
         yield SnapshotEnd(b"")
         await self.more.wait()
@@ -261,7 +261,7 @@ class Listener:
         getattr(request, "from").node = node
         return (await calls.identify(self.address, request, timeout_s=60)).cluster_id
 
-    def fetch(self, node: int) -> AsyncGenerator[SnapshotPart, None]:
+    def fetch(self, node: int) -> AsyncGenerator[SnapshotPart]:
         request = peer_pb2.FetchSnapshotRequest(cluster_id="c", from_node=node, group=9)
         return calls.fetch_snapshot(self.address, dial_directly(self.address, 1), request)
 

@@ -102,10 +102,10 @@ def _function(node: Function) -> Iterator[str]:
 def _parameters(arguments: ast.arguments) -> Iterator[str]:
     positional = [*arguments.posonlyargs, *arguments.args]
     required: list[ast.expr | None] = [None] * (len(positional) - len(arguments.defaults))
-    yield from map(_parameter, positional, [*required, *arguments.defaults])
+    yield from map(_parameter, positional, [*required, *arguments.defaults], strict=False)
     if arguments.vararg or arguments.kwonlyargs:
         yield f"*{ast.unparse(arguments.vararg)}" if arguments.vararg else "*"
-    yield from map(_parameter, arguments.kwonlyargs, arguments.kw_defaults)
+    yield from map(_parameter, arguments.kwonlyargs, arguments.kw_defaults, strict=False)
     if arguments.kwarg:
         yield f"**{ast.unparse(arguments.kwarg)}"
 

@@ -11,10 +11,9 @@ from raftmq.cli.exit_codes import CommandError
 from raftmq.testing.load import processes
 from raftmq.testing.load.processes import ControlChannel as ControlChannel
 from raftmq.testing.load.processes import Load as Load
-from raftmq.testing.load.processes import OutcomeT as OutcomeT
 
 
-class Worker(processes.Worker[OutcomeT]):
+class Worker[OutcomeT](processes.Worker[OutcomeT]):
     """A load generator process whose failure ends the command with a CommandError. `run_workers` creates it."""
 
     preloaded = ("raftmq.cli.commands.bench.load_generators", "raftmq.cli.commands.bench.machine_baseline")
@@ -24,7 +23,7 @@ class Worker(processes.Worker[OutcomeT]):
 
 
 @asynccontextmanager
-async def run_workers(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
+async def run_workers[OutcomeT](loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Worker[OutcomeT], ...]]:
     """Start one process per benchmark workload, and wait until all are ready. They are stopped when the block ends."""
     workers = tuple(Worker(load) for load in loads)
     try:
@@ -36,7 +35,7 @@ async def run_workers(loads: Sequence[Load[OutcomeT]]) -> AsyncIterator[tuple[Wo
             await worker.close()
 
 
-async def run_all(workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
+async def run_all[OutcomeT](workers: Sequence[Worker[OutcomeT]]) -> list[OutcomeT]:
     """Start all benchmark workloads at the same time, and wait for their results."""
     for worker in workers:
         worker.begin()

@@ -13,7 +13,7 @@ from pathlib import Path
 from raftmq.cli import output
 from raftmq.cli.command_runner import DEFAULT_CONFIG, Target
 from raftmq.cli.commands.bench.connection import use_tls
-from raftmq.cli.commands.bench.load_processes import Load, OutcomeT, run_all, run_workers
+from raftmq.cli.commands.bench.load_processes import Load, run_all, run_workers
 from raftmq.cli.commands.bench.resource_usage import Usage, watch_processes
 from raftmq.cli.commands.bench.result import Check
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -63,7 +63,7 @@ class BenchCluster:
         pids = ((node, self._nodes.pid(node)) for node in self._nodes.nodes)
         return {f"node {node}": pid for node, pid in pids if pid is not None}
 
-    async def run(
+    async def run[OutcomeT](
         self, loads: Mapping[str, Load[OutcomeT]], others: Mapping[str, int] | None = None, warm_up: float = 0.0
     ) -> tuple[list[OutcomeT], Sequence[Usage]]:
         """Run each benchmark workload in its own process, and measure resource usage meanwhile.

@@ -55,7 +55,7 @@ class AmqpUrl:
         try:
             parts = urlsplit(url)
             port = parts.port or _PORTS[parts.scheme]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             parts = urlsplit("")
         if parts.scheme not in _PORTS or not parts.hostname or parts.query or parts.fragment or "@" in parts.path:
             raise ValueError(f"the URL must have the form {FORM}; in a password, write / ? # as %2F %3F %23")

@@ -87,7 +87,7 @@ class ChainCodec:
             return data
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], name.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise DamagedBackup("it fails authentication") from None
 
     def encode_manifest(self, manifest: RestorePoint, name: str) -> bytes:

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from itertools import islice
-from typing import TypeVar
 
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_attempt, wait_exponential
 
@@ -19,9 +18,6 @@ from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.encoding import ChainCodec, Key, digest_of
 from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, StoreUnavailable, check_key
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 ATTEMPTS = 4
 FIRST_PAUSE_S = 0.1
@@ -32,7 +28,7 @@ GAP_BYTES_MAX = 256 * 1024
 REQUESTS_AT_ONCE = 8
 
 
-async def with_retries(request: Callable[[], Awaitable[T]]) -> T:
+async def with_retries[T](request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request while the store is unavailable or returns damaged bytes, up to `ATTEMPTS` times."""
 
     async def attempt() -> T:
@@ -52,7 +48,7 @@ async def list_points(store: ObjectStore, folder: str = layout.CHAINS) -> list[l
     return layout.points_in(info.key for info in await with_retries(lambda: store.list(folder)))
 
 
-async def map_pipelined(items: Iterable[T], request: Callable[[T], Awaitable[R]]) -> AsyncGenerator[R, None]:
+async def map_pipelined[T, R](items: Iterable[T], request: Callable[[T], Awaitable[R]]) -> AsyncGenerator[R]:
     """Yield the result of `request` for each item, in order, with up to `REQUESTS_AT_ONCE` calls in flight."""
     tasks = (asyncio.ensure_future(request(item)) for item in items)
     running = deque(islice(tasks, REQUESTS_AT_ONCE))
@@ -96,7 +92,7 @@ class ChainObjects:
         """Return a manifest and its stored size. Also raises NoBackup."""
         return await self._read(key, 0, None, lambda data: (self.codec.decode_manifest(data, key), len(data)))
 
-    async def frames(self, blocks: Sequence[StoredBlock]) -> AsyncGenerator[tuple[int, bytes], None]:
+    async def frames(self, blocks: Sequence[StoredBlock]) -> AsyncGenerator[tuple[int, bytes]]:
         """Yield each block's position in `blocks` and its compressed frame, in the order in which they were written."""
 
         async def read(run: list[int]) -> list[tuple[int, bytes]]:
@@ -121,7 +117,7 @@ class ChainObjects:
             raise DamagedBackup(f"the block at byte {block.offset} fails its checksum")
         return frame
 
-    async def _read(self, key: str, start: int, length: int | None, decode: Callable[[bytes], T]) -> T:
+    async def _read[T](self, key: str, start: int, length: int | None, decode: Callable[[bytes], T]) -> T:
         async def attempt() -> T:
             return decode(await self.store.get(key, start, length))
 

@@ -20,7 +20,7 @@ from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.permissions import Sees, allow_everything
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
-from raftmq.common.rpc import AnyMethod, AnyRpc, Method, RequestT, ResponseT
+from raftmq.common.rpc import AnyMethod, AnyRpc, Method
 from raftmq.core.records.protobuf_wire import parse_request
 from raftmq.errors import (
     DeadlineExceeded,
@@ -238,7 +238,7 @@ class CallDispatcher:
         if target.any_replica and self._local_partitions.is_in_sync_follower(target.group):
             try:
                 return await self._handle_locally(method, request, context)
-            except (NotReady, NotLeader):
+            except NotReady, NotLeader:
                 pass  # this replica is behind, so try the leader
         node = route(
             self._controller.node_id,
@@ -369,7 +369,9 @@ class CallDispatcher:
         if self.authorizer is None:
             self.check(method, None, caller)
 
-    def find(self, method: Method[RequestT, Any], request: RequestT, context: CallContext) -> Responders:
+    def find[RequestT: Message](
+        self, method: Method[RequestT, Any], request: RequestT, context: CallContext
+    ) -> Responders:
         """Authorize `request`, run the validation that needs no leader, and return where to route it.
 
         Raises RaftmqError.
@@ -381,11 +383,13 @@ class CallDispatcher:
         self.check(method, request, context.caller)
         return self._route_request(method, request)
 
-    def _route_request(self, method: Method[RequestT, Any], request: RequestT) -> Responders:
+    def _route_request[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> Responders:
         target = self.methods[method.path].target
         return None if target is None else target(request)
 
-    async def target(self, method: Method[RequestT, Any], request: RequestT, context: CallContext) -> Responders:
+    async def target[RequestT: Message](
+        self, method: Method[RequestT, Any], request: RequestT, context: CallContext
+    ) -> Responders:
         """Authorize `request` and return where to route it. Wait briefly for an unknown topic or queue group,
         which another node may have just created.
         """
@@ -468,7 +472,7 @@ class CallDispatcher:
 
     # -- stream requests and internal calls --------------------------------------------------------------------------
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
@@ -482,7 +486,7 @@ class CallDispatcher:
         answer = await _await_with_deadline(method, context, self._call(method, request, None, context, on_routed))
         return method.response.FromString(answer) if isinstance(answer, bytes) else cast("ResponseT", answer)
 
-    async def answer(
+    async def answer[RequestT: Message, ResponseT: Message](
         self, method: Method[RequestT, ResponseT], request: RequestT, responders: Responders, context: CallContext
     ) -> ResponseT:
         """Handle or forward a request whose destination, `responders`, has already been determined, and return the
@@ -499,7 +503,7 @@ class CallDispatcher:
         """
         return await self._fan_out(method, plan, context)
 
-    def begin(
+    def begin[RequestT: Message](
         self,
         method: Method[RequestT, Any],
         request: RequestT,

@@ -22,7 +22,6 @@ from raftmq.errors import Outcome, RaftmqError
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-Merged = TypeVar("Merged")
 Answers = Sequence[tuple[Request, Response | RaftmqError]]
 """Requests paired with their responses or errors, in request order."""
 
@@ -36,7 +35,7 @@ def is_error(answer: object) -> bool:
     return isinstance(answer, RaftmqError)
 
 
-async def fan_out(
+async def fan_out[Request, Response, Merged](
     requests: Sequence[Request],
     ask: Callable[[Request], Awaitable[Response]],
     merge: Callable[[Answers[Request, Response]], Merged],
@@ -71,12 +70,12 @@ async def fan_out(
     )
 
 
-def successful_responses(answers: Answers[Request, Response]) -> list[Response]:
+def successful_responses[Request, Response](answers: Answers[Request, Response]) -> list[Response]:
     """Return the responses, omitting the requests that failed."""
     return [answer for _, answer in answers if not isinstance(answer, RaftmqError)]
 
 
-def all_responses_or_raise(answers: Answers[Request, Response]) -> list[Response]:
+def all_responses_or_raise[Request, Response](answers: Answers[Request, Response]) -> list[Response]:
     """Return all responses, or raise the first error, because a partial sum would look complete."""
     responses: list[Response] = []
     for _, answer in answers:
@@ -86,7 +85,7 @@ def all_responses_or_raise(answers: Answers[Request, Response]) -> list[Response
     return responses
 
 
-def partial_results(answers: Answers[Request, Response]) -> Answers[Request, Response]:
+def partial_results[Request, Response](answers: Answers[Request, Response]) -> Answers[Request, Response]:
     """Return all results of a fan-out, including errors, or raise if every request failed.
 
     The raised error has the combined outcome of all requests, so that a caller that retries does not wrongly assume

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import Outcome, Unavailable
 from raftmq.node.replica.local_replicas import LocalReplicas
 
-T = TypeVar("T")
 FORMER_LEADER_S = 0.5
 """How long to keep waiting for a response from a leader that has been replaced."""
 
@@ -23,7 +21,7 @@ class LeaderWatch:
         self._replicas = replicas
         self._waiting_calls: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
-    async def await_unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
+    async def await_unless_replaced[T](self, group: GroupId, answer: Awaitable[T]) -> T:
         """Await `answer` from the leader of the Raft group `group`. Raises Unavailable (outcome unknown) if that leader
         is replaced.
         """

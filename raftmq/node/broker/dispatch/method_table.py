@@ -10,9 +10,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
+from google.protobuf.message import Message
+
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
-from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT, StreamMethod, full_name, services
+from raftmq.common.rpc import AnyMethod, Method, StreamMethod, full_name, services
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import MergeAnswers, never_stop
 from raftmq.node.broker.dispatch.request_validation import expect_non_empty
@@ -88,7 +90,7 @@ class MethodHandler:
     """An optional fast path that needs no task. It returns True if it took the request, and may raise RaftmqError."""
 
 
-def unary(
+def unary[RequestT: Message, ResponseT: Message](
     method: Method[RequestT, ResponseT],
     handler: Callable[[RequestT, CallContext], Awaitable[ResponseT]],
     target: Callable[[RequestT], Responders] | None = None,
@@ -101,7 +103,7 @@ DECISION_LIMIT_MS = 10_000
 """Default time limit for a call to the controller leader."""
 
 
-def controller_handler(
+def controller_handler[RequestT: Message, ResponseT: Message](
     method: Method[RequestT, ResponseT],
     handler: Callable[[RequestT, CallContext], Awaitable[ResponseT]],
     limit_ms: int | Callable[[RequestT], int] = DECISION_LIMIT_MS,

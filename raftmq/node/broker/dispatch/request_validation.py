@@ -5,7 +5,7 @@ All of them raise InvalidArgument with the name of the offending field.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -13,8 +13,6 @@ from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX, TIMESTAMP_MAX_MS
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
-
-Default = TypeVar("Default")
 
 OFFSET_MAX = 2**63 - 1
 TIMESTAMP_SECONDS_MIN = -62_135_596_800
@@ -42,7 +40,7 @@ def expect_at_most(limit: int, value: int, field: str) -> None:
         raise InvalidArgument(f"the value must be at most {limit}, but is {value}", field=field)
 
 
-def read_duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
+def read_duration_ms[Default](request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
     """Return a duration field in whole milliseconds, clamped to `high`, or `default` if it is unset.
 
     A value below `low` is rejected.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -20,7 +20,6 @@ from raftmq.node.broker.security.quotas import StreamAllowance
 from raftmq.node.net.interceptor import CallCounts, to_client_error
 from raftmq.v1 import types_pb2
 
-T = TypeVar("T")
 Send = Callable[[bytes], Awaitable[None]]
 """Writes one serialised response. It returns once gRPC has accepted the response, so it blocks while the client is not
 reading."""
@@ -99,7 +98,7 @@ class Stream:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
-    async def await_unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
+    async def await_unless_ended[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`. If the stream is ended first, cancel `work` and raise the stream's error."""
         task = asyncio.ensure_future(work)
         task.add_done_callback(_mark_error_retrieved)

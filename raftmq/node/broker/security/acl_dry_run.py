@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common.auth.acl_rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_internal_topic_name
 from raftmq.common.auth.audit import client_address
@@ -32,7 +32,6 @@ HOSTS_MAX = 100
 
 _Missing = tuple[str, Resource, str, int]
 """User, resource, name and operation."""
-KeyT = TypeVar("KeyT")
 
 
 class AclDryRun:
@@ -65,10 +64,10 @@ class AclDryRun:
                     if not has and not is_exempt(need, request, caller, self._metadata_image()):
                         missing = caller.name, need.resource, name[:NAME_CHARACTERS], need.operation_bit
                         self._record_last_seen(self._missing_permissions, missing, MISSING_MAX)
-            except (InvalidArgument, Unauthenticated):
+            except InvalidArgument, Unauthenticated:
                 pass  # too many names, which the method rejects anyway, or a login too old for this call
 
-    def _record_last_seen(self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
+    def _record_last_seen[KeyT](self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
         seen[what] = self._clock()
         seen.move_to_end(what)
         if len(seen) > most:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource
@@ -30,7 +30,6 @@ from raftmq.node.broker.security.exemptions import is_exempt
 from raftmq.node.broker.security.redaction import redact_error, redact_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
-T = TypeVar("T")
 NAME_SHOWN = 100
 """Maximum number of characters of a requested name that an error message quotes."""
 _REWRITTEN = {rpc_methods.INIT_PRODUCER, rpc_methods.PRODUCE, rpc_methods.PUBLISH, rpc_methods.ACK_AND_PUBLISH}
@@ -128,7 +127,7 @@ class Authorizer:
         """
         return _changes_access(method) if forwarded else method.is_administrative
 
-    async def audit_call(self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
+    async def audit_call[T](self, method: AnyRpc, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
         """Await the `answer` to an administrative call, and write its outcome to the audit log."""
         try:
             response = await answer
@@ -188,7 +187,7 @@ class Authorizer:
         """Wait for a stream to end. Raises PermissionDenied if the caller loses permission first."""
         await self._run_while_allowed(lambda: self.check(method, None, caller), caller, serving)
 
-    async def _run_while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
+    async def _run_while_allowed[T](self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(None) as waiting:
                 self._waiting_calls[waiting] = check

@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
-from raftmq.common.rpc import Method, RequestT
+from raftmq.common.rpc import Method
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.health.assessment import count, format_duration
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
@@ -61,7 +63,7 @@ async def balance(planning: PlanContext, request: cluster_pb2.BalanceRequest) ->
     return await _preview_operation(planning, rpc_methods.BALANCE, request, summary, command("cluster balance"))
 
 
-async def _preview_operation(
+async def _preview_operation[RequestT: Message](
     planning: PlanContext, method: Method[RequestT, Any], request: RequestT, summary: str, line: str
 ) -> Draft:
     def planned_moves(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:

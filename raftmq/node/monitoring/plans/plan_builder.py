@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
-from raftmq.common.rpc import AnyMethod, Method, RequestT, ResponseT
+from raftmq.common.rpc import AnyMethod, Method
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PlanOutdated, RaftmqError
@@ -34,7 +34,7 @@ class PlanContext:
     def visibility_filter(self) -> Sees:
         return self._calls.visibility_filter(self._context.caller)
 
-    def may(self, method: Method[RequestT, Any], request: RequestT) -> bool:
+    def may[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> bool:
         """Return whether the caller is allowed to make this call."""
         try:
             self._calls.check(method, request, self._context.caller)
@@ -42,7 +42,7 @@ class PlanContext:
             return False
         return True
 
-    async def authorize(self, method: Method[RequestT, Any], request: RequestT) -> None:
+    async def authorize[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise an error and write an audit log entry if the caller may not make this call. Do this before
         any lookup.
         """
@@ -51,19 +51,25 @@ class PlanContext:
         except RaftmqError as error:
             await self._audit_call(method, request, _raise_error(error))
 
-    async def read(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def read[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Make a call that changes nothing, as the caller."""
         await self.authorize(method, request)
         return await self._calls.call(method, request, self._context)
 
-    async def read_as_node(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def read_as_node[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Make a read-only call with the node's own permissions.
 
         Use this only for figures about a change that ``authorize`` has allowed.
         """
         return await self._calls.call(method, request, CallContext(self._context.deadline, NODE))
 
-    async def read_briefly(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def read_briefly[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Like ``read_as_node``, for a figure without which the plan can still be made."""
         limit_ms = min(FIGURE_MS, self._context.remaining_ms // 2)
         return await self._calls.call(method, request, CallContext.for_new_call(limit_ms, NODE))
@@ -73,7 +79,9 @@ class PlanContext:
         await self.view.controller.catch_up(min(FIGURE_MS, self._context.remaining_ms // 2))
         return self.view.image
 
-    async def validate(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def validate[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Dry-run an API call, by setting ``validate_only`` in `request` for the duration of the call."""
         flagged: Any = request
         flagged.validate_only = True
@@ -81,11 +89,15 @@ class PlanContext:
         flagged.validate_only = False
         return response
 
-    async def change(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def change[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Make the call as the caller, and audit it."""
         return await self._audit_call(method, request, self._calls.call(method, request, self._context))
 
-    async def _audit_call(self, method: AnyMethod, request: Message, operation: Awaitable[ResponseT]) -> ResponseT:
+    async def _audit_call[ResponseT: Message](
+        self, method: AnyMethod, request: Message, operation: Awaitable[ResponseT]
+    ) -> ResponseT:
         authorizer = self._calls.authorizer
         if authorizer is None or not method.is_administrative:
             return await operation

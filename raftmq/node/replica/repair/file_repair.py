@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import structlog
 
@@ -41,8 +40,6 @@ from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.rewriter import ReplacementUnreadable, Rewriter
 from raftmq.node.storage.segments.salvage import SalvagedSegment
 from raftmq.node.storage.segments.store import SegmentedStore
-
-T = TypeVar("T")
 
 _OBSTACLES = {
     RecoveryProspect.UNREACHED: "{sources} may have a copy, but cannot send it now",
@@ -194,7 +191,7 @@ class FileRepair:
             self.repaired_files += 1
         return not kept
 
-    async def _run_on_reader_thread(self, file: DamagedFile, work: Callable[[], T]) -> T:
+    async def _run_on_reader_thread[T](self, file: DamagedFile, work: Callable[[], T]) -> T:
         return await self._reader.read(lambda _: work(), file.generation, "a damaged segment file")
 
 
@@ -223,7 +220,7 @@ def _replace_file(rewriter: Rewriter, remains: SalvagedSegment) -> list[Segment]
     except StopIteration as end:
         kept: list[Segment] | None = end.value
         return NotReady("the file has changed meanwhile") if kept is None else kept
-    except (StorageStalled, StorageExhausted):
+    except StorageStalled, StorageExhausted:
         return NotReady("the disk has no room for the file's replacement")
     except ReplacementUnreadable:
         return NotReady("the disk reports read errors, even for new files")

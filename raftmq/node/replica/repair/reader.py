@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
@@ -17,8 +16,6 @@ from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.storage.resource_exhaustion import is_io_error
-
-T = TypeVar("T")
 
 WAIT_S = 5.0
 """How long a read waits for repairs. It then fails with an error that clients retry."""
@@ -46,10 +43,10 @@ class RepairingReader:
         read = partial(self._reader.read_batches, generation, offset, end, max_bytes)
         return await self._read_with_repair(read, generation)
 
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+    async def read[T](self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         return await self._read_with_repair(partial(self._reader.read, work, generation, what), generation)
 
-    async def _read_with_repair(self, read: Callable[[], Awaitable[T]], generation: Generation) -> T:
+    async def _read_with_repair[T](self, read: Callable[[], Awaitable[T]], generation: Generation) -> T:
         deadline = None
         while True:
             try:

@@ -71,7 +71,7 @@ class BackupReader:
         self._states = _ConcurrencyLimit("states")
         self._log_read_limit = _ConcurrencyLimit("logs")
 
-    async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart]:
         """Yield a snapshot of the state machine, normally without its log, taken after entry `at_least` was applied.
 
         For a compacted partition the segment and the log follow, because they are only consistent together. For the
@@ -95,7 +95,7 @@ class BackupReader:
 
     async def _compacted_parts(
         self, replica: Replica, cut: OutgoingSnapshot
-    ) -> AsyncGenerator[SnapshotSegment | SnapshotEntries, None]:
+    ) -> AsyncGenerator[SnapshotSegment | SnapshotEntries]:
         async with aclosing(segment_parts(self._reader, cut.generation, PART_BYTES)) as records:
             async for part in records:
                 await self._throttle(part_record_bytes(part))

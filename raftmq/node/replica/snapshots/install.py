@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Generic
 
 from raftmq.common.ids import Generation, LogIndex, Term
 from raftmq.core.raft.log_terms import LogTerms
@@ -28,7 +27,7 @@ from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.compacted_segment import SegmentSummary
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, is_chain_hash_valid
 from raftmq.core.records.raft_membership_codec import decode_membership
-from raftmq.core.records.state_machine import CorruptState, StateKind
+from raftmq.core.records.state_machine import CorruptState, StateKind, StateMachine
 from raftmq.node.io_interfaces import (
     DropState,
     PutCompacted,
@@ -44,7 +43,6 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.replica.log import Extents
-from raftmq.node.replica.state_loading import Machine
 from raftmq.node.replica.stored_state import StateDigest
 from raftmq.node.replica.tiers.stored_segment import IncomingSegment
 
@@ -52,7 +50,7 @@ STEPS_PER_CALL = 32
 """The number of slices of ``StateMachine.finish_loading`` in one step of the event loop."""
 
 
-class IncomingSnapshot(Generic[Machine]):
+class IncomingSnapshot[Machine: StateMachine]:
     """A snapshot that is being received and written to disk as a new copy of the replica's data, with the id
     ``generation``. It can be passed to ``Replica.install`` once ``is_whole`` is true."""
 

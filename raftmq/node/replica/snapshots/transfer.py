@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 
@@ -43,8 +43,6 @@ from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, 
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.tiers.stored_segment import read_compacted_records
 
-T = TypeVar("T")
-
 _log = structlog.get_logger(__name__)
 
 AT_ONCE = 2
@@ -62,7 +60,7 @@ WRITTEN_TIMEOUT_S = 30.0
 
 TRANSFER_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 
-Fetch = Callable[[NodeId, GroupId, LogIndex], AsyncGenerator[SnapshotPart, None]]
+Fetch = Callable[[NodeId, GroupId, LogIndex], AsyncGenerator[SnapshotPart]]
 """Yields the parts for a node, a group and the first entry wanted. Raises RaftmqError, or ValueError for a malformed
 part."""
 
@@ -114,14 +112,12 @@ class LogReader(Protocol):
         self, generation: Generation, offset: Offset, end: Offset, max_bytes: int
     ) -> list[BatchRow]: ...
 
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+    async def read[T](self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Run `work` on the store and return its result. `what` names the data in error messages. Raises DataLoss if it
         cannot be read, and Unavailable if it cannot be read now."""
 
 
-async def segment_parts(
-    reader: LogReader, generation: Generation, part_bytes: int
-) -> AsyncGenerator[SnapshotSegment, None]:
+async def segment_parts(reader: LogReader, generation: Generation, part_bytes: int) -> AsyncGenerator[SnapshotSegment]:
     """Yield all records of a segment, which must not change meanwhile. Raises DataLoss or Unavailable."""
     offset = Offset(0)
     read = partial(
@@ -134,7 +130,7 @@ async def segment_parts(
 
 async def state_parts(
     replicas: ReplicaManager, reader: LogReader, replica: Replica, cut: OutgoingSnapshot, part_bytes: int
-) -> AsyncGenerator[SnapshotState | SnapshotEnd, None]:
+) -> AsyncGenerator[SnapshotState | SnapshotEnd]:
     """Yield the state of a snapshot and its end, reading each part off the event loop. Raises DataLoss or Unavailable.
 
     If the state cannot be read a second time either, the replica is reported as damaged. Otherwise a leader would go on
@@ -181,7 +177,7 @@ class SnapshotSender:
         """The number of transfers in flight, by whether they carry the metadata."""
         self.stats = TransferStats()
 
-    async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+    async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart]:
         """Yield the parts of a current snapshot of the local replica. Raises Overloaded, Unavailable or DataLoss."""
         is_metadata = group_id == CONTROLLER_GROUP
         if self._transfers_in_flight[is_metadata] >= AT_ONCE:
@@ -199,7 +195,7 @@ class SnapshotSender:
             self._transfers_in_flight[is_metadata] -= 1
             self._replicas.touch(group_id)  # compaction was paused
 
-    async def _stream_parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
+    async def _stream_parts(self, replica: Replica, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart]:
         group_id = replica.id
         head = cut.head
         _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)

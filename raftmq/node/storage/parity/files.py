@@ -137,7 +137,7 @@ class ParityFiles:
         with self._lock:
             try:
                 names = {name.removesuffix(SUFFIX) for name in os.listdir(self._directory)}
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return False
             unlisted = (names | self._covered_bytes_by_file.keys()).difference(os.listdir(self._database))
             unused = [name for name in unlisted if not exists(self._database / name)]  # A listing may omit files.

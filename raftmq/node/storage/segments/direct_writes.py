@@ -66,7 +66,7 @@ class DirectWriter:
         """The size of all entries that this process has written to files here, including the tails."""
         self._is_stalled = False
 
-    def write(self, ops: Sequence[WriteOp]) -> Generator[FileStep, None, None]:
+    def write(self, ops: Sequence[WriteOp]) -> Generator[FileStep]:
         """Write `ops`, which remove nothing. Raises the errors of ``Store.write``."""
         store = self._store
         extensions: dict[Generation, _Extension] = {}

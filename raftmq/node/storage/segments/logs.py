@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
@@ -15,8 +15,6 @@ from raftmq.node.storage.segments.catalog import Catalog, Segments
 from raftmq.node.storage.segments.files import Files
 from raftmq.node.storage.segments.reader import SegmentReader
 from raftmq.node.storage.segments.sizes import SegmentSizes
-
-T = TypeVar("T")
 
 
 class TailReader(StoreReader, Protocol):
@@ -89,7 +87,7 @@ class SegmentedLogs:
 
         return self._read_consistently(generation, read)
 
-    def _read_consistently(self, generation: Generation, read: Callable[[Segments], T]) -> T:
+    def _read_consistently[T](self, generation: Generation, read: Callable[[Segments], T]) -> T:
         self._tail_reader.check()
         while True:
             segments = self.catalog.get(generation)

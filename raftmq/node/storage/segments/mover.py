@@ -71,7 +71,7 @@ class TailMover:
         for row in self._database.replicas():
             self._add_unmoved_bytes(row.generation, self._sizes.move_bytes_min)
 
-    def move_tails(self) -> Generator[FileStep, None, None]:
+    def move_tails(self) -> Generator[FileStep]:
         """Move every tail that is long enough now.
 
         The log with the oldest entries goes first. Earlier releases mixed the records of all logs in files by their
@@ -172,7 +172,7 @@ class TailMover:
             self._pending_work.has_removed = True
         return True
 
-    def remove_garbage(self) -> Generator[FileStep, None, None]:
+    def remove_garbage(self) -> Generator[FileStep]:
         """Remove the files that the catalog does not list."""
         pending = self._pending_work
         with self._store.write_lock:

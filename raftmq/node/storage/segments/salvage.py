@@ -233,7 +233,14 @@ def _salvage_block(remains: SalvagedSegment, block: Block, rows: Sequence[tuple[
     start = block.position + block.rows_bytes
     sizes = [_payload_bytes(header) for _, header in rows]
     row_ends = [block.position, *(position + len(header.row) for position, header in rows)]
-    gaps = list(map(partial(_claimed_payload_bytes, content), row_ends, [*(position for position, _ in rows), start]))
+    gaps = list(
+        map(
+            partial(_claimed_payload_bytes, content),
+            row_ends,
+            [*(position for position, _ in rows), start],
+            strict=False,
+        )
+    )
     error = block.payload_bytes - sum(sizes) - sum(gaps)
     shifts = (0,) if sum(sizes) == block.payload_bytes else _BIT_FLIPS
     at = start

@@ -74,7 +74,7 @@ class Port:
             await wait_readable(listener)
             try:
                 arrival, (host, port, *_) = listener.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 continue
             except OSError:
                 await asyncio.sleep(ACCEPT_PAUSE_S)

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from raftmq.protocols.amqp.queues.queue_interface import Queue
-
-QueueT = TypeVar("QueueT", bound=Queue)
 
 PRUNE_FROM = 100
 """A set forgets deleted queues once it has more queues than this."""
 
 
-class QueueSet(Generic[QueueT]):
+class QueueSet[QueueT: Queue]:
     """An ordered set that drops its deleted queues whenever it has doubled, so adding takes constant amortized time."""
 
     __slots__ = ("_prune_threshold", "_queues")

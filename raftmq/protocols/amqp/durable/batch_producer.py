@@ -56,7 +56,7 @@ class BatchProducer:
             try:
                 await self._produce(partition, batch)
                 return
-            except (UnknownProducer, OutOfOrderSequence):
+            except UnknownProducer, OutOfOrderSequence:
                 self._producer = 0  # The producer id has expired at the partition.
             except RaftmqError as error:
                 is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED

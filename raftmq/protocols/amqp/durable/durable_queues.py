@@ -14,9 +14,11 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Any
 
+from google.protobuf.message import Message as ProtobufMessage
+
 from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
@@ -266,7 +268,9 @@ class Topic(Outbox[_Item]):
         partitions = self._topic_record().partitions
         return partitions[0].group if len(partitions) == 1 else None
 
-    async def _call_queue_service(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    async def _call_queue_service[RequestT: ProtobufMessage, ResponseT: ProtobufMessage](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> ResponseT:
         """Call an RPC method of raftmq's queue service for this AMQP queue, filling in the request's topic and queue
         group.
         """

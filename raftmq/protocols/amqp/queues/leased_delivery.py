@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import structlog
 
@@ -34,7 +34,6 @@ from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext
 
 _log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 RECEIVE_MAX = 800
 AHEAD_MIN = 100
 TOKENS_MAX = 10_000
@@ -376,7 +375,7 @@ class LeasedQueue(Queue):
             self._pending_settlements.setdefault(Settlement.ACK, []).extend(self._piggybacked_acks)
             self._piggybacked_acks = []
 
-    async def _retry(self, call: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
+    async def _retry[T](self, call: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
         """Repeat `call` after retriable errors. Return None once its result is no longer wanted."""
         pause_s = PAUSE_S
         while True:

@@ -10,7 +10,6 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.net.interceptor import drop_tracebacks
@@ -18,13 +17,12 @@ from raftmq.node.partition.leader.queue_full import redact_group_name
 from raftmq.protocols.amqp.queues.queue_interface import Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
-ItemT = TypeVar("ItemT")
 BATCH_MAX = 5_000
 BATCH_BYTES = 1024 * 1024
 """The size limit of a batch. A single message may exceed it."""
 
 
-class Outbox(ABC, Generic[ItemT]):
+class Outbox[ItemT](ABC):
     """Buffers published messages, and sends them in order and in batches. Subclasses implement ``_send``."""
 
     def __init__(self, context: AmqpContext) -> None:

@@ -100,7 +100,7 @@ def _parse_value(types: str, text: bytes) -> bytes | None:
     try:
         value = json.loads(text) if types[0] in "FAt" else text.decode()
         return _from_json(value, iter(types), 0)
-    except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, struct.error):
+    except ValueError, TypeError, LookupError, ArithmeticError, RecursionError, struct.error:
         return None
 
 

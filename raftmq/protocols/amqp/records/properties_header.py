@@ -93,7 +93,7 @@ def _parse_layout(written: bytes) -> PropertiesLayout | None:
             (_parse_header_position(at), base64.b64decode(entry)) for at, entry in document.get("unmapped", ())
         )
         key_position = _parse_header_position(document["key_position"]) if "key_position" in document else None
-    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError:
         return None
     return PropertiesLayout(exchange, properties, TableLayout(types, unmapped, key_position))
 

@@ -14,9 +14,10 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 
 import structlog
+from google.protobuf.message import Message as ProtobufMessage
 
 from raftmq.common import rpc_methods
-from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.errors import NotFound, OffsetOutOfRange, RaftmqError
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
@@ -129,7 +130,9 @@ class Stream(Queue):
 
     # -- broker calls ------------------------------------------------------------------------------------------------
 
-    async def _call_leader(self, method: Method[RequestT, ResponseT], request: RequestT, wait_ms: int = 0) -> ResponseT:
+    async def _call_leader[RequestT: ProtobufMessage, ResponseT: ProtobufMessage](
+        self, method: Method[RequestT, ResponseT], request: RequestT, wait_ms: int = 0
+    ) -> ResponseT:
         """Call the partition's leader, and retry without a time limit after retriable errors."""
         pause_s = PAUSE_S
         while True:

@@ -10,7 +10,6 @@ import json
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TypeVar
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
@@ -28,7 +27,6 @@ class DirectoryEntryKind(IntEnum):
     CONSUMERS = 3
 
 
-T = TypeVar("T")
 Key = tuple[int, str, str]
 """The kind of a fact, its queue, and the binding if it is one."""
 _EXCLUSIVE = "exclusive"
@@ -263,7 +261,7 @@ class TransientQueueDirectory:
             self._matchers.pop(exchange, None)
 
 
-def _set_or_remove_in_index(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
+def _set_or_remove_in_index[T](index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
     if value is not None:
         index.setdefault(queue, {})[node] = value
     elif index[queue].pop(node) is not None and not index[queue]:

@@ -146,7 +146,7 @@ def decode(payload: bytes) -> tuple[str, SimpleNamespace]:
                 values[name], bit = bool(payload[at - 1] >> bit & 1), bit + 1
             else:
                 (values[name], at), bit = _read(kind, payload, at), 0
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise syntax_error(f"the {method.name} frame is truncated") from None
     except UnicodeDecodeError:
         raise syntax_error(f"field {name} of {method.name} is not valid UTF-8") from None

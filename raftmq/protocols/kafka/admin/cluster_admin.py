@@ -108,7 +108,7 @@ class AdminHandlers:
                     await session.call(rpc_methods.DELETE_OFFSETS, delete)
                 except GroupNotEmpty:
                     code = ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
-                except (UnknownTopic, UnknownPartition):
+                except UnknownTopic, UnknownPartition:
                     code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
                 except RaftmqError as error:
                     return {"error_code": coordinator_error_code(error)}

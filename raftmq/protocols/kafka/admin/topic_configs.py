@@ -14,11 +14,11 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
-from raftmq.common.rpc import Method, ResponseT
+from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import AGE_MAX_MS, Setting, Value
 from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.topics import TopicPolicy
@@ -240,11 +240,8 @@ def _format_value(name: str, value: Value) -> str:
     return "-1" if name in (RETENTION_MS, RETENTION_BYTES) and not value else str(value)
 
 
-_Change = TypeVar("_Change", admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicRequest)
-
-
-async def write(
-    session: KafkaSession, method: Method[_Change, ResponseT], request: _Change, within_ms: int = CALL_MS
+async def write[ResponseT: Message, Change: (admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicRequest)](
+    session: KafkaSession, method: Method[Change, ResponseT], request: Change, within_ms: int = CALL_MS
 ) -> ResponseT:
     """Send the broker a request that creates a topic or changes its settings.
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import structlog
@@ -41,8 +41,6 @@ one, and report that all is well."""
 CREATE_WAIT_MAX_MS = 60_000
 POLLS_MAX, POLL_S = 100, 0.1
 """The number of checks for a live broker, and the pause between them."""
-
-ItemT = TypeVar("ItemT")
 
 
 class TopicHandlers:
@@ -298,7 +296,7 @@ def advertised_controller_id(metadata: broker_pb2.GetMetadataResponse, reached: 
     return metadata.controller_node_id if metadata.controller_node_id in reached else min(reached, default=-1)
 
 
-async def respond_per_item(
+async def respond_per_item[ItemT](
     items: Iterable[ItemT] | None,
     names: Sequence[str],
     work: Callable[[ItemT], Awaitable[Response]],

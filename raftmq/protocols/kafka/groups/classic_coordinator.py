@@ -307,7 +307,7 @@ class ClassicGroupHandlers:
         generation = group.generation
         try:
             await self._save(name, group)
-        except (RaftmqError, GroupError):
+        except RaftmqError, GroupError:
             if group.generation == generation and group.state is State.STABLE:
                 group.begin(_loop_time())
             return

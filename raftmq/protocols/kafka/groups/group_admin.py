@@ -246,6 +246,6 @@ def _visible_member_data(data: bytes, read: Read, session: KafkaSession) -> byte
     see."""
     try:
         topics = read(data, 0)[0].topics
-    except (Malformed, struct.error, IndexError):
+    except Malformed, struct.error, IndexError:
         return data  # the member is not a consumer
     return data if all(session.may_see(Resource.TOPIC, topic.name) for topic in topics or ()) else b""

@@ -9,10 +9,12 @@ import asyncio
 from contextlib import suppress
 from typing import Any, cast
 
+from google.protobuf.message import Message
+
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.common.ids import GroupId, Term
-from raftmq.common.rpc import Method, RequestT
+from raftmq.common.rpc import Method
 from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
@@ -40,7 +42,7 @@ class AuthorizedGroupName(str):
     __slots__ = ()
 
 
-def authorize_group_call(
+def authorize_group_call[RequestT: Message](
     method: Method[RequestT, Any], request: RequestT, session: KafkaSession
 ) -> AuthorizedGroupName:
     """Check that the client may call `method` with `request`, and return the request's consumer group name. A denial

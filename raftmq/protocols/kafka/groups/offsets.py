@@ -108,7 +108,7 @@ class OffsetHandlers:
             failure = stale
         except GroupNotEmpty:
             failure = ErrorCode.UNKNOWN_MEMBER_ID  # a former member then rejoins; clients know no other code here
-        except (NoLeader, LeadershipLost):
+        except NoLeader, LeadershipLost:
             failure = ErrorCode.NOT_COORDINATOR  # after any other code, kafkajs keeps committing to this node
         except (GroupError, RaftmqError) as error:
             failure = coordinator_error_code(error)

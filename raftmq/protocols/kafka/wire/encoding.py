@@ -133,7 +133,7 @@ def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
         get = values.get
         for name, default, write_part, is_run in parts:
             if is_run:
-                out.append(write_part(*map(get, name, default)))
+                out.append(write_part(*map(get, name, default, strict=False)))
             else:
                 write_part(get(name, default), out)
         if flexible:

@@ -128,7 +128,7 @@ def parse_json_body(text: str) -> Any:
     """Parse a body as JSON, or return None if it is not JSON."""
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -285,7 +285,7 @@ def _password_verifier_factory(user: User) -> Callable[[], tuple[Verifier, ...]]
 def _decoded_hash(user: User) -> tuple[str, bytes]:
     try:
         password_hash = base64.b64decode(user.password_hash, validate=True)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ValueError("the password hash must be in base64") from None
     algorithm = _ALGORITHMS.get(len(password_hash), "")
     named = str(user.hashing_algorithm or algorithm).lower().removeprefix("rabbit_password_hashing_")

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
@@ -44,8 +44,6 @@ from raftmq.server.definitions.rabbitmq.export_schema import (
     VhostSettings,
 )
 from raftmq.server.definitions.rabbitmq.policies import convert_policies
-
-P = TypeVar("P", bound=VhostObject)
 
 TEMPORARY = "they are temporary, so applications declare them when they connect"
 NOT_NEEDED = "these RabbitMQ storage options are not needed: raftmq replicates all durable queues on disk"
@@ -199,7 +197,7 @@ class _Planner:
         self._keyless_dead_letter_policies: set[str] = set()
         """The names of the policies that dead-letter to the default exchange without a routing key."""
 
-    def _in_this_vhost(self, things: Iterable[P]) -> list[P]:
+    def _in_this_vhost[P: VhostObject](self, things: Iterable[P]) -> list[P]:
         return [item for item in things if item.vhost in (None, self._vhost)]
 
     def plan(self) -> Plan:

@@ -6,7 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Targeted, Timed
@@ -15,7 +15,6 @@ from raftmq.testing.chaos.fault_targets import NotAsPlanned as NotAsPlanned
 from raftmq.testing.chaos.raft_roles import RoleProof
 from raftmq.testing.chaos.wait_limits import Disruption
 
-PlanT = TypeVar("PlanT", bound=Timed)
 STOPS_SECONDS = 5.0
 """The time within which a faulty node must exit. Under load it syncs many times a second, so it hits the fault soon."""
 
@@ -32,7 +31,7 @@ class ProofOfEffect:
     """The role of the affected nodes when they were hit. It is None if the target is not a role."""
 
 
-class Fault(ABC, Generic[PlanT]):
+class Fault[PlanT: Timed](ABC):
     """One occurrence of a fault. ``inject`` is called once, and then ``heal`` is always called once. Both may be
     slow."""
 
@@ -137,7 +136,7 @@ class Fault(ABC, Generic[PlanT]):
         return await poll_until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
 
 
-class PreloadFault(Fault[PlanT]):
+class PreloadFault[PlanT: Timed](Fault[PlanT]):
     """A fault that is injected by the C library which ``LD_PRELOAD`` loads into the nodes (see ``shim``)."""
 
     means = "preloaded library"
@@ -147,7 +146,7 @@ class PreloadFault(Fault[PlanT]):
         return means.why_no_shims
 
 
-class InNodeFault(Fault[PlanT]):
+class InNodeFault[PlanT: Timed](Fault[PlanT]):
     """A fault that is injected inside a node, by a wrapper around the node's incoming peer messages or disk writes (see
     ``faulty_node``).
     """
@@ -155,7 +154,7 @@ class InNodeFault(Fault[PlanT]):
     means = "message layer in the nodes"
 
 
-class ProxyFault(Fault[PlanT]):
+class ProxyFault[PlanT: Timed](Fault[PlanT]):
     """A fault that toxiproxy-server injects."""
 
     means = "toxiproxy"
@@ -165,7 +164,7 @@ class ProxyFault(Fault[PlanT]):
         return means.why_no_proxies
 
 
-class MountFault(Fault[PlanT]):
+class MountFault[PlanT: Timed](Fault[PlanT]):
     means = "dedicated file system for the node"
 
     @classmethod

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import grpc
 import grpc.aio
@@ -105,10 +105,7 @@ class ClientProcess(Protocol):
     def resume(self) -> None: ...
 
 
-StrikeT = TypeVar("StrikeT", StrikeWorkers, StrikeApplication)
-
-
-class ClientProcessFault(Fault[StrikeT]):
+class ClientProcessFault[StrikeT: (StrikeWorkers, StrikeApplication)](Fault[StrikeT]):
     """Kills, pauses or disconnects client processes. Their process state, or a probe of the cut link, confirms that the
     fault took effect.
     """

@@ -8,14 +8,23 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from contextlib import suppress
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import shim
-from raftmq.testing.chaos.fault_schema import ClockJump, ClockRate, DiskFull, ReadError, SlowRead, SlowSync, SyncError
+from raftmq.testing.chaos.fault_schema import (
+    ClockJump,
+    ClockRate,
+    DiskFull,
+    ReadError,
+    SlowRead,
+    SlowSync,
+    SyncError,
+    Timed,
+)
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults.base import NotAsPlanned, PlanT, PreloadFault, poll_until
+from raftmq.testing.chaos.faults.base import NotAsPlanned, PreloadFault, poll_until
 
 
 class SyncErrorFault(PreloadFault[SyncError]):
@@ -47,10 +56,7 @@ class SyncErrorFault(PreloadFault[SyncError]):
         await self.restart_exited_targets()
 
 
-AdjustmentT = TypeVar("AdjustmentT", bound=SlowSync | ClockJump | ClockRate)
-
-
-class _PreloadParameterFault(PreloadFault[AdjustmentT]):
+class _PreloadParameterFault[AdjustmentT: SlowSync | ClockJump | ClockRate](PreloadFault[AdjustmentT]):
     """A fault that sets a parameter of the LD_PRELOAD library, such as a sync delay. It took effect if the library
     applied the parameter in every target node."""
 
@@ -150,7 +156,7 @@ READ_TIMEOUT_MS = 5_000
 ALL_READS = 2**62
 
 
-class _ReadFault(PreloadFault[PlanT]):
+class _ReadFault[PlanT: Timed](PreloadFault[PlanT]):
     async def _restart_cold_as_leader(self, node: NodeId) -> None:
         """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
         processes = self.arena.processes

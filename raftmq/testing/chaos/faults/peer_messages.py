@@ -8,16 +8,16 @@ toxiproxy-server. The proof is the counters of the layer in the nodes.
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages
+from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages, Timed
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import network
-from raftmq.testing.chaos.faults.base import InNodeFault, PlanT, format_nodes
+from raftmq.testing.chaos.faults.base import InNodeFault, format_nodes
 from raftmq.testing.chaos.node_faults import FaultCounterCell, Order
 
 NOT_BY_MESSAGES = "this fault needs Toxiproxy: {why_no_proxies}"
 
 
-class _CountedMessageFault(InNodeFault[PlanT]):
+class _CountedMessageFault[PlanT: Timed](InNodeFault[PlanT]):
     _pairs: tuple[tuple[int, int], ...] = ()
     """The affected pairs of sender and receiver."""
 

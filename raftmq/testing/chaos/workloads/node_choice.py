@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
-
-AddressT = TypeVar("AddressT")
 
 
-class NodeChoice(Generic[AddressT]):
+class NodeChoice[AddressT]:
     """The node of the client at `position` among `clients` of its kind.
 
     Their stays begin at the nodes in turn. With as many clients as nodes, each therefore returns to its own node, so

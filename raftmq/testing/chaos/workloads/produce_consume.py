@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -31,7 +30,6 @@ from raftmq.testing.clients.outcomes import reason_of
 from raftmq.testing.clients.producer import track_send
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 
-T = TypeVar("T")
 REQUEST_TIMEOUT_MS = 3_000
 IN_FLIGHT_MAX = 64
 """The most batches per partition that the client allows in flight. With fewer, it would absorb an overload itself."""
@@ -313,7 +311,7 @@ class ProducerTakeoverLoop:
         return self._stubs[self._stub_index % len(self._stubs)]
 
 
-async def _await_call(call: Awaitable[T]) -> T:
+async def _await_call[T](call: Awaitable[T]) -> T:
     """Await a call, and raise its failure as a RaftmqError."""
     try:
         return await call

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftmq.testing.history.history import NOTHING, Commit, FinalLog, Group, History, Outcome, PartitionOwnership
 from raftmq.testing.history.properties.check_result import Findings, format_seconds
@@ -21,16 +21,13 @@ class _KnownCommittedOffset(NamedTuple):
     how: str
 
 
-Fact = TypeVar("Fact", Commit, _KnownCommittedOffset)
-
-
 def _partitions(history: History) -> Iterator[tuple[Group, str]]:
     for group in history.groups.values():
         for partition in group.partitions:
             yield group, partition
 
 
-def _highest_known_offsets_before(
+def _highest_known_offsets_before[Fact: (Commit, _KnownCommittedOffset)](
     times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]
 ) -> Iterator[Fact | None]:
     """For each of the ascending `times`, yield the offset commit or offset fetch with the highest `rank` among those

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftmq.testing.history.history import DiskUsageSample, History, NodeUsageSample
 from raftmq.testing.history.properties.check_result import Findings
@@ -19,8 +19,6 @@ that was sent."""
 WRITTEN_FACTOR = 1.25
 """The allowed growth of the bytes written per record. `DISK_BYTES` more may be written, because checkpoints come in
 bursts."""
-
-Sample = TypeVar("Sample", NodeUsageSample, DiskUsageSample)
 
 
 class ClusterUsageByQuarter(NamedTuple):
@@ -110,7 +108,7 @@ def _fault_free_write_totals(history: History, samples: Sequence[DiskUsageSample
     return written, records
 
 
-def _second_and_last_quarters(
+def _second_and_last_quarters[Sample: (NodeUsageSample, DiskUsageSample)](
     history: History, samples: Sequence[Sample]
 ) -> tuple[Sequence[Sample], Sequence[Sample]] | None:
     """Return the second and the last quarter of the steady period's samples, or None if there are too few."""

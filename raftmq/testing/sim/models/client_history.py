@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from hashlib import blake2b
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from raftmq.client.types import Acks, ConsumedRecord, PartitionOffsets, RecordReceipt
 from raftmq.common.frozen_dataclass import frozen
@@ -153,7 +153,7 @@ class KeyedRead:
     """The last entry that any replica knew to be committed when the answer came."""
 
 
-Operation: TypeAlias = Send | OutOfRange | TopicChange
+type Operation = Send | OutOfRange | TopicChange
 
 
 class OperationRecorder:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftmq import errors
 from raftmq.testing.clients.outcomes import outcome_of
@@ -99,9 +99,6 @@ class PerMessageLease(NamedTuple):
     until: int
 
 
-R = TypeVar("R", bound=Request)
-
-
 @dataclass(slots=True)
 class RequestHistory:
     writes: list[Write] = field(default_factory=list)
@@ -126,7 +123,7 @@ class RequestHistory:
         Anything in between may or may not be. Deliveries and leases promise nothing about the new cluster.
         """
 
-        def rewound(request: R) -> R:
+        def rewound[R: Request](request: R) -> R:
             if request.invoked > backup.returned:
                 return replace(request, outcome=Outcome.FAIL)
             if request.outcome is Outcome.OK and request.returned > backup.invoked:

@@ -67,7 +67,7 @@ class RenamingSource:
                     )
         return bounds
 
-    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice, None]:
+    def read(self, topic: SourceTopic, partition: int, offset: int) -> AsyncGenerator[RecordSlice]:
         return self._source.read(_unprefixed_topic(topic), partition, offset)
 
     async def retained_queue_messages(self, topic: SourceTopic, partition: int, first: int, end: int) -> RecordSlice:

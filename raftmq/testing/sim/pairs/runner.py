@@ -111,7 +111,7 @@ class PairRun:
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
-    def _spawn_client(self, name: str, work: Work[T]) -> asyncio.Task[T]:
+    def _spawn_client[T](self, name: str, work: Work[T]) -> asyncio.Task[T]:
         """Run `work` with a connected client, in a process of its own."""
         cluster = self._cluster
         name = self._context.name_prefix + name.replace(" ", "-")
@@ -125,7 +125,7 @@ class PairRun:
 
         return cluster.spawn(process, connect_and_work())
 
-    def _finish(self, name: str, work: Work[T]) -> T:
+    def _finish[T](self, name: str, work: Work[T]) -> T:
         """Run `work` to its end, and return its result."""
         self._waiting_for = f"{name} does not finish"
         running = self._spawn_client(name, work)

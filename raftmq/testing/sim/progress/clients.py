@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from random import Random
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 from raftmq.errors import RaftmqError
 from raftmq.testing.load.connections.amqp import AmqpConnection
@@ -34,9 +34,6 @@ from raftmq.testing.sim.world.sockets import connect
 
 PAUSE_S = (0.5, 1.5)
 RETRY_S = 0.3
-
-ConnectionT = TypeVar("ConnectionT", bound=LoadConnection)
-QueueConnectionT = TypeVar("QueueConnectionT", AmqpConnection, SqsConnection)
 
 
 class Application(ABC):
@@ -115,7 +112,7 @@ class TransactionalApplication(Application):
                 self.tally.note_delivery(record.value or b"")
 
 
-class _SocketApplication(Application, Generic[ConnectionT]):
+class _SocketApplication[ConnectionT: LoadConnection](Application):
     connection_class: type[ConnectionT]
 
     def __init__(self, cluster: SimCluster, first: int) -> None:
@@ -162,7 +159,7 @@ class KafkaApplication(_SocketApplication[KafkaConnection]):
         return [address.port - self._base_port for address in leaders.values()]
 
 
-class _QueueApplication(_SocketApplication[QueueConnectionT]):
+class _QueueApplication[QueueConnectionT: (AmqpConnection, SqsConnection)](_SocketApplication[QueueConnectionT]):
     async def create(self) -> None:
         """Create the queue at a random node, which need not be the one that the application uses."""
         async with self._connect([self.process.rng.choice(self._nodes)]) as connection:

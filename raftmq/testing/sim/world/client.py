@@ -93,7 +93,7 @@ class SimChannel(NodeChannel):
         task = self._process.loop.create_task(send())
         return abandon
 
-    async def read(self, method: StreamMethod[Any, Any], request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
+    async def read(self, method: StreamMethod[Any, Any], request: Any, *, timeout_ms: int) -> AsyncGenerator[Any]:
         """Call a server-streaming method over the simulated network, and yield its responses.
 
         Streams that are opened together start at different times, so they see different states of the cluster. The

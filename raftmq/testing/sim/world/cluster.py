@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -32,8 +32,6 @@ from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, FRONT_END_PORTS, PEER_PORT, NodeProcess, ObservedCore, SimNode
 from raftmq.testing.sim.world.object_store import SimObjectStore
 from raftmq.testing.sim.world.process import EventQueue, Process, SimClock, Trace
-
-T = TypeVar("T")
 
 FIRST_CLIENT = 1001
 
@@ -175,13 +173,13 @@ class SimCluster:
         process = next(process for process in self.clients.values() if process.loop is loop)
         return [SimChannel(self.network, process, NodeId(node)) for node in self.nodes]
 
-    def spawn(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a process. Whatever it raises fails the run."""
         task = process.start_task(work)
         task.add_done_callback(lambda done: _record_task_failure(process, done))
         return task
 
-    def finish(self, process: Process, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
+    def finish[T](self, process: Process, work: Coroutine[Any, Any, T], limit_s: float = 60.0) -> T:
         """Run a coroutine in a process and return its result. This is for tests that drive a cluster step by step."""
         task = process.start_task(work)
         if not self.run(int(limit_s * 1_000_000), task.done):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Tick
 from raftmq.core.records.log_entry import LogEntry
@@ -33,8 +33,6 @@ from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.testing.sim.world.event_loop import Handle
 from raftmq.testing.sim.world.process import random_between
-
-T = TypeVar("T")
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess
@@ -105,11 +103,11 @@ class SimDriver:
         """Read entries like ``Store.read_entries``. Raises DataLoss if the stored data cannot be read."""
         return await self._read_on_storage_thread(partial(self._store.read_entries, generation, first, last, max_bytes))
 
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+    async def read[T](self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Call `work` with the store and return its result. Raises DataLoss if the stored data cannot be read."""
         return await self._read_on_storage_thread(partial(work, self._store))
 
-    async def _read_on_storage_thread(self, work: Callable[[], T]) -> T:
+    async def _read_on_storage_thread[T](self, work: Callable[[], T]) -> T:
         answer = self._process.loop.create_future()
 
         def read() -> None:

@@ -16,9 +16,7 @@ from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
 from math import ceil
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CALLBACKS_MAX = 100_000
 """The limit for one turn. A process that runs more callbacks without waiting is in a busy loop."""
@@ -67,7 +65,7 @@ def simulated_loops() -> Iterator[None]:
             _enter_task(caller.get_loop(), caller)
 
 
-class _NumberedTask(asyncio.Task[T]):
+class _NumberedTask[T](asyncio.Task[T]):
     """A task whose hash does not depend on its address. ``TaskGroup`` cancels its tasks in the order of a set."""
 
     def __init__(self, number: int, coro: Coroutine[Any, Any, T], **options: Any) -> None:
@@ -190,13 +188,13 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         task: asyncio.Task[T] = self._task_factory(self, coro, name=name or "task", context=context)
         return task
 
-    def _create_numbered_task(self, _loop: object, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
+    def _create_numbered_task[T](self, _loop: object, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         return _NumberedTask(next(self._sequence_numbers), coro, loop=self, **options)
 
     def get_task_factory(self) -> Any:
@@ -205,7 +203,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def set_task_factory(self, factory: Any) -> None:
         self._task_factory = factory
 
-    def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run `func` in zero virtual time. It runs as an ordinary callback of this loop."""
         answer: asyncio.Future[T] = self.create_future()
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS
@@ -585,8 +585,7 @@ CLIENT_PORT = 10_000
 FRONT_END_PORTS = {"kafka_port": 10_200, "amqp_port": 10_400, "sqs_port": 10_600}
 """Node n listens at these ports plus n, if the plan has front ends."""
 CONNECTIONS_MAX = 1_000
-T = TypeVar("T")
 
 
-async def _compute_at_once(work: Callable[[], T]) -> T:
+async def _compute_at_once[T](work: Callable[[], T]) -> T:
     return work()

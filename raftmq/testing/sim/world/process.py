@@ -15,12 +15,10 @@ from collections.abc import Callable, Coroutine
 from hashlib import blake2b
 from heapq import heappop, heappush
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from raftmq.common.ids import Tick
 from raftmq.testing.sim.world.event_loop import SimLoop, simulated_loops
-
-T = TypeVar("T")
 
 WALL_START_MS = 1_700_000_000_000
 TURN_MICROS = (20, 250)
@@ -148,7 +146,7 @@ class Process:
         if self.is_alive:
             self.loop.call_soon(call, *args)
 
-    def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a coroutine on this process's event loop, from outside that loop."""
         return self.loop.create_task(work)  # this schedules the task's first step, which requests a turn
 

@@ -93,7 +93,7 @@ class SimCheckpointThread:
         self._steps = self._steps or self._checkpoint()
         try:
             step = next(self._steps, None)
-        except (StorageStalled, StorageExhausted):
+        except StorageStalled, StorageExhausted:
             step = None
         except StorageError as error:
             self._process.post(self._process.storage_failed, error)

@@ -118,7 +118,7 @@ class Run:
         self.steps = self.steps or chain(self.disk.mover.remove_garbage(), self.disk.mover.move_tails())
         try:
             self.seen[next(self.steps)] += 1
-        except (StopIteration, StorageExhausted, StorageStalled):
+        except StopIteration, StorageExhausted, StorageStalled:
             self.steps = None
             if self.disk.memory is not None:
                 self.disk.store.files.is_full = False

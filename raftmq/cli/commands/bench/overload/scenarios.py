@@ -226,7 +226,7 @@ async def stalled(stage: ScenarioContext) -> None:
                 connections.append(connection)
 
     with stage.traffic.clients(consumers) as clients:
-        stalls = map(stall, clients, stage.assignments(consumers))
+        stalls = map(stall, clients, stage.assignments(consumers), strict=False)
         await wait_or_cancel(
             stage.seconds, run_all([*stalls, stage.traffic.send(round_robin_batches(queues, 1, 10_000), 1)])
         )
