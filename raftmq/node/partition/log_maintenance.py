@@ -244,6 +244,8 @@ class LogMaintenance:
         """Schedule a check of a replica whose log or state has changed."""
         machine = replica.machine
         self._changed.add(replica.id)
+        if replica.id in self._dedup_windows_to_check:  # a new leader sets the window as soon as it can serve
+            self._next_windows = Tick(0)
         if isinstance(machine, PartitionMachine) and machine.queues.groups:
             self.changed_queues.add(replica.id)
 

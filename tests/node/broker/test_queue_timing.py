@@ -171,6 +171,8 @@ def test_older_cluster_version_caps_priority_at_9_and_counts_a_delayed_messages_
 ) -> None:
     for module in (admin, settings):
         monkeypatch.setattr(module, "DUE_TIMES", CLUSTER_VERSION + 1)
+    monkeypatch.setattr(settings, "WHOLE_LOGS", CLUSTER_VERSION + 1)
+    queues.pass_time(1)  # The partition has applied its deduplication window, which is a newer command.
     monkeypatch.setattr(commands, "NEWEST_VERSION", commands.TIMED_VERSION)
     queues.declare(message_ttl_ms=500)
     for priority in (8, 9, 255):

@@ -37,7 +37,7 @@ def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredC
 
 def test_tiered_partition_reports_the_same_total_size_after_eviction_and_a_restart(one: TieredCluster) -> None:
     one.create(local_retention_bytes=40_000)
-    one.write(VALUES * 12)
+    one.write(VALUES * 13)
     one.until_evicted(150)
     one.wait(2)
     before = one.leader.extents.record_bytes
@@ -233,7 +233,7 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
 
 def test_enabling_tiering_after_delete_records_offloads_and_serves_the_remaining_records(one: TieredCluster) -> None:
     one.create(tiered=False)
-    one.write(VALUES * 12)
+    one.write(VALUES * 13)
     extent = one.leader.extents[1]
     assert extent.size > 2_000
     one.delete_records(extent.next_offset - 1)
