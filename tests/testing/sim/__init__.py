@@ -10,6 +10,7 @@ from raftmq.testing.sim.simulation import Result
 
 def expect_clean(results: Sequence[Result], *states: str) -> None:
     """Assert that no run failed, and that together the runs reached all of `states`."""
-    assert [result.error for result in results] == [""] * len(results)
+    errors = [result.error for result in results if result.error]
+    assert not errors, errors
     reached = sum((result.states for result in results), Counter[str]())
     assert [state for state in states if not reached[state]] == [], reached

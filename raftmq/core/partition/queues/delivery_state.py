@@ -514,7 +514,7 @@ class QueueGroup:
 
     def adopt_records(self, former: QueueGroup, offsets: Sequence[int], now: Now) -> None:
         """Give a group that a seek has just created the open records at the ascending `offsets` before its start. Dead
-        letters stay so, and the others await delivery.
+        letters stay so. The others await their first attempt, like the records that the group reads again.
 
         It then starts at the first of them. The offsets between them count as hidden, so not as finished messages.
         """
@@ -528,6 +528,8 @@ class QueueGroup:
                 self.parked.add(offset, dead_letter)
                 records.set(records.expires, offset, 0)  # it has no timer here, and a redrive would clear it
                 continue
+            records.set(records.deliveries, offset, 0)
+            records.set(records.failures, offset, 0)
             if records.expires[offset] > now.wall_ms:
                 self.expiries.add(records.expires[offset], offset)
             self.admit(offset, now)

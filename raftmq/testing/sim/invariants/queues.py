@@ -105,7 +105,7 @@ class NoMessageLoss(Invariant):
             for partition, records in final.read.items():
                 group = judged.groups.get(partition_name(partition))
                 if group is not None:
-                    offsets = [offset for offset, _, _ in records if offset >= group.state.start]
+                    offsets = [offset for offset, _, _ in records if group.owes(offset)]
                     self._check_partition(judged, partition, group, offsets)
 
     def _check_partition(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:

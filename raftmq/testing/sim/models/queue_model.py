@@ -118,6 +118,9 @@ class Group:
     accepted: dict[tuple[int, int], set[str]] = field(default_factory=dict)
     """The kinds of accepted settlements, by lease and offset."""
     seeks: int = 0
+    sought_to: int = 0
+    """The position after the last reset. Before it, the group owes its workers only the messages `kept_by_seek`."""
+    kept_by_seek: set[int] = field(default_factory=set)
     drives: Counter[int] = field(default_factory=Counter)
     """How often each message was redriven since the last reset of the group."""
     ended: dict[tuple[int, DeliveryCycle], str] = field(default_factory=dict)
@@ -177,6 +180,10 @@ class Group:
         """
         return DeliveryCycle(self.seeks, self.drives[offset])
 
+    def owes(self, offset: int) -> bool:
+        """Return whether the group has to account for the record at `offset`."""
+        return offset >= max(self.state.start, self.sought_to) or offset in self.kept_by_seek
+
     def note_granted(self, answer: Granted, term: Term, wall_ms: int) -> None:
         if answer.lease:
             self.granted_in[answer.lease] = term
@@ -196,10 +203,13 @@ class Group:
         elif reason == QueueCounter.EXPIRED.name:
             self.expired_at[offset] = wall_ms
 
-    def note_seek(self) -> None:
+    def note_seek(self, offset: int, state: QueueGroup) -> None:
+        """Begin a new era at `offset`. Only the dead letters that the seek has kept go on counting their attempts."""
         self.seeks += 1
+        self.kept_by_seek = set(takewhile(offset.__gt__, state.open))
+        self.sought_to = offset
         self.drives.clear()
-        self._grants.clear()
+        self._grants = Counter({at: self._grants[at] for at in state.parked.offsets})
 
 
 @dataclass(slots=True)
@@ -388,8 +398,8 @@ def _note_queue_op(
         case Done() if isinstance(op, Enqueue):
             group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
             group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
-        case SeekResult():
-            group.note_seek()
+        case SeekResult(offset):
+            group.note_seek(offset, state)
             truth.counts["queues sought"] += 1
         case Done() if isinstance(op, CancelScheduled):
             group.cancelled.add(op.offset)
