@@ -69,6 +69,7 @@ def tracing() -> Iterator[list[TracedCall]]:
         if call is None:
             return None
         calls.append(call)
+        frame.f_trace = call.count  # Unless this is set first, Python reports no steps for a function's first call.
         frame.f_trace_opcodes = True
         frame.f_trace_lines = False
         return call.count
