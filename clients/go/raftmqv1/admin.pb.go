@@ -737,10 +737,9 @@ type AlterTopicRequest struct {
 	Tiered              *bool                `protobuf:"varint,100,opt,name=tiered,proto3,oneof" json:"tiered,omitempty"`
 	LocalRetention      *durationpb.Duration `protobuf:"bytes,101,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
 	LocalRetentionBytes *uint64              `protobuf:"varint,102,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
-	// If this is unset, a change of `retention` turns it off.
-	KeepsUnfinished *bool `protobuf:"varint,103,opt,name=keeps_unfinished,json=keepsUnfinished,proto3,oneof" json:"keeps_unfinished,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	KeepsUnfinished     *bool                `protobuf:"varint,103,opt,name=keeps_unfinished,json=keepsUnfinished,proto3,oneof" json:"keeps_unfinished,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *AlterTopicRequest) Reset() {

@@ -122,8 +122,8 @@ type QueueClient interface {
 	// stay, and so do the records.
 	Purge(ctx context.Context, in *PurgeRequest, opts ...grpc.CallOption) (*PurgeResponse, error)
 	// Resets the group to an offset or a time. Its leases end. Parked messages before the position
-	// stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-	// FAILED_PRECONDITION.
+	// stay, and so do later unfinished messages that have left the log. A partition with more than
+	// 20,000 of them reports FAILED_PRECONDITION.
 	SeekGroup(ctx context.Context, in *SeekGroupRequest, opts ...grpc.CallOption) (*SeekGroupResponse, error)
 	// Closes the circuit breaker in every partition, before its pause is over.
 	ResumeGroup(ctx context.Context, in *ResumeGroupRequest, opts ...grpc.CallOption) (*ResumeGroupResponse, error)
@@ -448,8 +448,8 @@ type QueueServer interface {
 	// stay, and so do the records.
 	Purge(context.Context, *PurgeRequest) (*PurgeResponse, error)
 	// Resets the group to an offset or a time. Its leases end. Parked messages before the position
-	// stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-	// FAILED_PRECONDITION.
+	// stay, and so do later unfinished messages that have left the log. A partition with more than
+	// 20,000 of them reports FAILED_PRECONDITION.
 	SeekGroup(context.Context, *SeekGroupRequest) (*SeekGroupResponse, error)
 	// Closes the circuit breaker in every partition, before its pause is over.
 	ResumeGroup(context.Context, *ResumeGroupRequest) (*ResumeGroupResponse, error)

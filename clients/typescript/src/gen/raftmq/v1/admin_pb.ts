@@ -572,8 +572,6 @@ export type AlterTopicRequest = Message<"raftmq.v1.AlterTopicRequest"> & {
   localRetentionBytes?: bigint | undefined;
 
   /**
-   * If this is unset, a change of `retention` turns it off.
-   *
    * @generated from field: optional bool keeps_unfinished = 103;
    */
   keepsUnfinished?: boolean | undefined;

@@ -3362,8 +3362,8 @@ export const Queue: GenService<{
   },
   /**
    * Resets the group to an offset or a time. Its leases end. Parked messages before the position
-   * stay, and later ones are delivered again. A partition with more than 20,000 to keep reports
-   * FAILED_PRECONDITION.
+   * stay, and so do later unfinished messages that have left the log. A partition with more than
+   * 20,000 of them reports FAILED_PRECONDITION.
    *
    * @generated from rpc raftmq.v1.Queue.SeekGroup
    */
