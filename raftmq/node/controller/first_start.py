@@ -25,7 +25,7 @@ from raftmq.node.replica.replica import Replica
 SKIPPED_IDS_MIN = 2**20
 """A restore ends the metadata log by allocating at least this many producer ids. No node requests that many."""
 POLL_INTERVAL_S = 0.05
-HOLD_MS = 10_000
+HOLD_MS = 2_000
 """While the node waits, records age only from a time that is at most this far ahead. Timers that are set meanwhile are
 late by no more than that."""
 
