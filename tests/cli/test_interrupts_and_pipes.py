@@ -168,7 +168,7 @@ async def test_cancelled_produce_does_not_wait_for_the_delivery_timeout(
         raftmq.connect(cluster.addresses) as client,
         client.producer("orders", delivery_timeout_ms=2**31 - 1) as producer,
     ):
-        task = asyncio.create_task(sending.send_all(producer, [lines], Input(), None, lambda: 0))
+        task = asyncio.create_task(sending.send_all(producer, [lines], Input(), [None], lambda: 0))
         await cluster.called("Produce", 1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -84,5 +84,6 @@ async def test_backup_verify_and_restore_commands_each_name_a_partition_absent_f
     (tmp_path / "cluster.yml").write_text(
         "cluster: new\nnodes:\n- {id: 1, client_port: 7401, peer_port: 7501, http_port: 7601, data: new}\n"
     )
-    result = await raftmq_command("restore", "left")
+    assert (await raftmq_command("restore", "left")).code != 0
+    result = await raftmq_command("restore", "left", "--allow-incomplete")
     assert (result.code, f"{lacks}. Restored without records" in result.err) == (0, True)

@@ -45,8 +45,8 @@ async def test_altered_min_isr_batch_size_deduplication_and_retention_apply_with
         await client.admin.alter_topic(TOPIC, max_batch_bytes=0)
         await until(lambda: taken(True))
 
-        # The leader brings the window into the log, and then "first" is not among the newest any more.
-        await client.admin.alter_topic(TOPIC, message_id_window_count=1)
+        # The leader brings the window into the log, and then "first" is too old for it.
+        await client.admin.alter_topic(TOPIC, message_id_window_ms=1_000)
 
         async def forgotten() -> bool:
             return not (await _send_once(client, b"first")).duplicate

@@ -21,9 +21,9 @@ from tests.integration.toolchains import ROOT, tool
 pytestmark = pytest.mark.integration
 
 NOT_FOR_SHARED_NODES = (
-    "uv tool install git+REPOSITORY_URL",
+    "uv tool install --python 3.14 git+REPOSITORY_URL",
     "git clone REPOSITORY_URL raftmq && cd raftmq",
-    "python3 -m venv .venv && . .venv/bin/activate && pip install .",
+    "python3.14 -m venv .venv && . .venv/bin/activate && pip install .",
     "raftmq init quickstart && cd quickstart && raftmq up --detach",
     "make demo",
     "make test",

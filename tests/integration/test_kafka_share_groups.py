@@ -82,7 +82,7 @@ async def test_compaction_waits_for_a_kafka_share_group_to_read_and_a_later_grou
         await until(is_compacted)
         await client.queues.set_group("prices", "new", QueueSettings())
         await producer.send(b"4.99", key=b"belt")
-        assert (await asyncio.to_thread(offsets, "new", 1))[0] >= 2
+        assert await asyncio.to_thread(offsets, "new", 3) == [1, 2, 3]
 
 
 @pytest.mark.slow

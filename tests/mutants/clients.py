@@ -97,11 +97,11 @@ def receipts_one_off(patch: Patch) -> None:
 def batch_read_from_its_start(patch: Patch) -> None:
     """A consumer that starts within a batch is given all of it."""
 
-    @instead(patch, PartitionFetcher, "_decode")
-    def decoding(decode: Any, self: PartitionFetcher, stored: Any, high_watermark: int) -> Any:
+    @instead(patch, PartitionFetcher, "_add_piece")
+    def adding(add_piece: Any, self: PartitionFetcher, stored: Any, *arguments: Any) -> None:
         wanted = self._fetch_offset
         self._fetch_offset = min(wanted, stored.base_offset)
         try:
-            return decode(self, stored, high_watermark)
+            add_piece(self, stored, *arguments)
         finally:
             self._fetch_offset = max(wanted, self._fetch_offset)

@@ -293,7 +293,7 @@ async def test_grpc_publish_reaches_exclusive_amqp_queues_without_revealing_thei
             await listener.bind(queue, "news", "eu.*")
         published = await c.grpc.publish("news", b"for all", routing_key="eu.fr", mandatory=True)
         assert [one.topic for one in published.topics] == ["(transient queues)"]
-        assert not (await c.grpc.publish("news", b"for nobody", routing_key="us.ny")).routed
+        assert not (await c.grpc.publish("news", b"for nobody", routing_key="us.ny", mandatory=False)).routed
         assert "amq.gen" not in repr(await c.grpc.exchanges.trace("news", routing_key="eu.fr"))
         for listener, queue in listeners.items():
             delivery = await until(functools.partial(listener.get, queue))

@@ -239,7 +239,6 @@ class Churn:
             await client.users.add(name, "a password for one visit")
             await client.admin.grant_role(name, "producer", topics=[name])
             await client.users.delete(name)
-            await client.admin.remove_rules((await client.admin.list_rules(name)).rules)
 
     async def unknown_names(self, name: str) -> None:
         """Ask for things that never existed."""

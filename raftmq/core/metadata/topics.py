@@ -267,6 +267,11 @@ def alter_topic(
     return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable, request.assignments)
 
 
+def is_sqs_fifo(image: MetadataImage, topic: TopicRecord) -> bool:
+    group = find(image, topic.topic_id, "sqs")
+    return bool(topic.settings.sqs_settings and group and group.settings.ordered_by_key)
+
+
 def _add_partitions(
     image: MetadataImage,
     topic: TopicRecord,
@@ -288,7 +293,7 @@ def _add_partitions(
         )
     if wanted == present:
         return []
-    if topic.settings.sqs_settings and (group := find(image, topic.topic_id, "sqs")) and group.settings.ordered_by_key:
+    if is_sqs_fifo(image, topic):
         raise PreconditionFailed(
             f"topic {topic.name} is an SQS FIFO queue: adding partitions could break the order of messages "
             "within a message group",

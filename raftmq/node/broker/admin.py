@@ -17,7 +17,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, Offset
 from raftmq.core.metadata.cross_protocol_queues import must_keep_topic
 from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS, TIERED_STORAGE
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
-from raftmq.core.metadata.topics import AlterTopic, CreateTopic
+from raftmq.core.metadata.topics import AlterTopic, CreateTopic, is_sqs_fifo
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -174,6 +174,8 @@ class AdminService:
         topic = image.topics.get(request.name)
         if topic is None or request.partitions <= len(topic.partitions) or topic.mirror_source:
             return
+        if is_sqs_fifo(image, topic):
+            return  # the controller refuses that even without a backlog, and says why
         for group in image.queue_groups_of(topic.topic_id):
             if not group.settings.ordered_by_key:
                 continue

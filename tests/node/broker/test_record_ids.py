@@ -61,16 +61,16 @@ def test_records_with_equal_deduplication_ids_are_deduplicated_across_concurrent
     assert list(map(places, answers)) == [[(0, False), (1, False)], [(1, True), (2, False)], [(2, True), (0, True)]]
 
 
-def test_per_record_deduplication_ids_expire_by_count_and_by_age(queues: Queues) -> None:
+def test_per_record_deduplication_ids_expire_by_age_and_not_by_count(queues: Queues) -> None:
     window = admin_pb2.AlterTopicRequest(
         name="orders", message_id_window=duration_from_ms(5_000), message_id_window_count=2
     )
     queues.call("Admin/AlterTopic", window)
     queues.pass_time(3)
     queues.call("Broker/Produce", request_with_ids("abc"))
-    assert places(queues.call("Broker/Produce", request_with_ids("ab"))) == [(3, False), (1, True)]
+    assert places(queues.call("Broker/Produce", request_with_ids("ab"))) == [(0, True), (1, True)]
     queues.pass_time(5)
-    assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(4, False), (5, False)]
+    assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(3, False), (4, False)]
 
 
 def test_fetch_hides_a_records_deduplication_id_and_reusing_that_id_for_a_whole_batch_is_rejected(

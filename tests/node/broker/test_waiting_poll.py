@@ -60,10 +60,10 @@ def fetched(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     fetch = FetchMethod._fetch
 
     async def counted(self: FetchMethod, *arguments: Any) -> Any:
-        response = await fetch(self, *arguments)
+        response, has_skipped = await fetch(self, *arguments)
         if response.batches or response.records:
             nodes.append(response.header.node_id)
-        return response
+        return response, has_skipped
 
     monkeypatch.setattr(FetchMethod, "_fetch", counted)
     return nodes

@@ -135,7 +135,7 @@ def test_kafka_fetch_returns_stored_batches_unchanged_without_copying_their_payl
             found = (await fetch(kafka, topic, {0: 0}))[0]
         assert [one[16:] for one in split_batches(found.records)] == [LARGE[16:]] * 5
         fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
-        encoded = InlineBatchEncoder().encode(fetched, by_log=False).encoded
+        encoded = InlineBatchEncoder().encode(fetched, topic, by_log=False).encoded
         assert all(payload is row.payload for (_, payload), row in zip(encoded, fetched.batches, strict=True))
 
     cluster.run(scenario())
@@ -151,12 +151,12 @@ def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluste
                 await produce(kafka, topic, 0, batch_of(records=[(None, b"v", [])] * 16))
             assert count((await fetch(kafka, topic, {0: 0}))[0]) == WORK_AT_ONCE // 16
         fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
-        assert InlineBatchEncoder().encode(fetched, by_log=False) is None
+        assert InlineBatchEncoder().encode(fetched, topic, by_log=False) is None
         flow = Flow(Scheduler(partial(next, itertools.count(0.0, BUDGET_S / 10))), "user", "kafka")
         passes = []
         asyncio.get_running_loop().call_soon(passes.append, None)
         with Reservation(local.budget, Purpose.RESPONSES) as memory:
-            readout = await flow.run(encode_paced(fetched, 1 << 20, memory, by_log=False))
+            readout = await flow.run(encode_paced(fetched, 1 << 20, memory, topic, by_log=False))
         assert passes
         assert readout.fetched.next_offset == sum(row.count for row in readout.fetched.batches)
 
