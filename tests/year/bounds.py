@@ -35,6 +35,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
         "raftmq.protocols.log_limiter.KEYS_MAX",
     ):
         patch.setattr(name, CAP)
+    patch.setattr("raftmq.node.coordinator.group_coordinator.GROUPS_KEPT_MAX", 1)  # the permanent group
 
 
 CACHES = {
@@ -90,12 +91,15 @@ LIMITS = {
     "EntryCacheBudget._cache_sizes": 3 * GROUPS,
     "LocalQueues._drivers": GROUPS,
     "LogMaintenance._prepared_trims": GROUPS,
+    "MemberHolds._released_below": GROUPS,
     "QueueDriver.settings_context": GROUPS,
     "ReplicaTimers._idle_groups_by_node": (NODES - 1) * (1 + GROUPS),  # by peer
     "Traffic.fetched": GROUPS,
     "Traffic.produced": GROUPS,
     "TransactionCoordinator._next_id_expiry_check": 1,
     "disk: SUMMARY rows": GROUPS,
+    # One entry for each exchange that exists, for each connection.
+    "AmqpSession.private_bindings": 2,
     # The ends of the logs, which are below the size at which they are truncated.
     "Catalog.logs": 4 * GROUPS,
     "Extents._extents": 4 * GROUPS,

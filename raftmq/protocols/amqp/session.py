@@ -7,7 +7,7 @@ same name, and each method needs the permissions of the corresponding broker cal
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from google.protobuf.message import Message
 
@@ -18,7 +18,7 @@ from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.protocols.amqp.permissions import Permission
+from raftmq.protocols.amqp.permissions import Permission, to_bind_private_queue
 from raftmq.protocols.amqp.queue_registry import is_generated_name
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire import field_tables
@@ -140,6 +140,11 @@ class AmqpSession(ClientContext):
         for permission in required:
             if not self.is_unguessable_queue_name(permission.queue):
                 self.authorize(permission.method, permission.request)
+
+    def note_private_binding(self, exchange: str, existing: Container[str]) -> None:
+        """Add an exchange to `private_bindings`, and forget those that are no longer among the `existing` ones."""
+        self.private_bindings = {name: kept for name, kept in self.private_bindings.items() if name in existing}
+        self.private_bindings[exchange] = to_bind_private_queue(exchange)
 
     def require_any_permission(self) -> None:
         """Raise PermissionDenied if the user has no read or write permission in the virtual host.

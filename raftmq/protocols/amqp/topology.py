@@ -493,7 +493,7 @@ class Topology:
             change.binding.topic = key
         await session.require_and_audit_denial(Permission(method, change))
         if to_queue and is_bound and not change.binding.topic:
-            session.private_bindings[change.exchange] = permissions.to_bind_private_queue(change.exchange)
+            session.note_private_binding(change.exchange, self._cluster.image.exchanges)
         if to_queue and is_bound and self._queues.holding_topic(key) is not None:
             described = describe_resource("queue", request.name, session.vhost)
             raise AmqpError(Code.ACCESS_REFUSED, f"{described} holds delayed messages, and cannot be bound")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -74,16 +74,17 @@ def test_simulation_with_transactions_queues_consumer_groups_and_a_backup_is_det
 
 
 def test_simulation_notices_a_backup_that_loses_a_moving_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    def errors() -> Iterator[str]:
-        for seed in range(6):
-            plan = plan_with(seed, feature_catalog.BACKUP)
-            plan.pairs = replace(plan.pairs, moves_messages=True)
-            yield run_plan(plan).error
+    def error_of(seed: int) -> str:
+        plan = plan_with(seed, feature_catalog.BACKUP)
+        plan.pairs = replace(plan.pairs, moves_messages=True)
+        return run_plan(plan).error
 
     monkeypatch.setattr(run, "LIMIT_MICROS", 10_000_000)
-    assert not any(errors())
-    backups.backup_without_late_batches(monkeypatch)
-    assert any("lacks the moving messages" in error for error in errors())
+    with monkeypatch.context() as broken:
+        backups.backup_without_late_batches(broken)
+        # A message crosses the cut in about one run of twenty.
+        seed = next(seed for seed in range(200) if "lacks the moving messages" in error_of(seed))
+    assert error_of(seed) == ""
 
 
 @pytest.mark.parametrize(
