@@ -20,6 +20,7 @@ from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, SqsJsonClient, arn, entries, metric, redrive, refused, sqs_json_client
 from tests.support.integration.exchanges import EXAMPLES
+from tests.support.integration.kafka import until_newest_version
 from tests.support.integration.kafka_suites import run
 from tests.support.integration.sqs import bodies, status_of, wait_for_value
 
@@ -443,8 +444,9 @@ async def test_existing_topic_needs_a_deduplication_window_to_become_a_fifo_queu
 
 
 async def test_sqs_fifo_message_group_and_equal_grpc_record_key_go_to_the_same_partition(
-    sqs: SqsJsonClient, client: raftmq.Client
+    cluster: LocalCluster, sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
+    await until_newest_version(cluster)
     window = {"message_id_window_ms": 300_000, "message_id_window_count": 1_000_000}
     await client.admin.create_topic("wide.fifo", partitions=3, **window)
     queue = await sqs.create("wide.fifo", DeduplicationScope="messageGroup")
