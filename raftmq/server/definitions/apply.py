@@ -98,8 +98,8 @@ async def apply_resources(
             result = Result(resource, first.state, f"{first.resource.title} must be created first", is_blocked=True)
         elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
-        elif result.state is ResourceState.MISSING and (refusal := await _refuse_deletion(call, resource, inventory)):
-            result = refusal
+        elif result.state is ResourceState.MISSING and (failure := await _refuse_deletion(call, resource, inventory)):
+            result = failure
         elif result.state is ResourceState.MISSING and not dry_run:
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)

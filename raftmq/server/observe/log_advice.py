@@ -299,8 +299,8 @@ ADVICE = {
         "over these offsets. Send the records again if they matter."
     ),
     "deleting an unused consumer group to make room for new ones": (
-        "The group's offsets are gone, and it starts anew if it returns. Something creates very many groups, such as "
-        "a client that picks a random group name at each start. 'raftmq group list' shows them."
+        "The group's offsets are gone, and it starts as a new group if it returns. Something creates very many groups, "
+        "such as a client that picks a random group name at each start. 'raftmq group list' shows them."
     ),
     "partition is full": (
         "Records are rejected, blocked or dropped, according to the topic's overflow policy. 'behind' names the "

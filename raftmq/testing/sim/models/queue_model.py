@@ -398,8 +398,8 @@ def _note_queue_op(
         case Done() if isinstance(op, Enqueue):
             group.due.update((options.offset, options.deliver_at_ms) for options in op.options if options.deliver_at_ms)
             group.sizes.update((at, size) for at, size in enumerate(op.sizes, op.first) if at not in op.hidden)
-        case SeekResult(offset):
-            group.note_seek(offset, state)
+        case SeekResult(position):
+            group.note_seek(position, state)
             truth.counts["queues sought"] += 1
         case Done() if isinstance(op, CancelScheduled):
             group.cancelled.add(op.offset)

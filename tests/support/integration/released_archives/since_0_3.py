@@ -131,6 +131,7 @@ async def compacted(client: raftmq.Client) -> None:
 
 async def settings(client: raftmq.Client) -> None:
     rules = raftmq.QueueSettings(
+        attempts_max=5,  # the default of those releases
         depth_counts_leased=False,
         at_overflow="park",
         message_ttl_ms=YEARS_MS,
