@@ -239,11 +239,16 @@ async def test_kafka_admin_client_describes_cluster_broker_configs_and_log_dirs(
         await until(is_in_sync)
         async with client.producer("sized") as producer:
             await producer.send(bytes(10_000))
-    nodes, node, logs = await asyncio.to_thread(ask)
-    assert (nodes, node in {"1", "2", "3"}) == (3, True)
-    sizes = [part["partition_size"] for log in logs for part in log["log_dirs"][0]["topics"][0]["partitions"]]
-    assert len(sizes) == 3
-    assert min(sizes) > 10_000
+
+    async def is_counted_everywhere() -> bool:
+        """A follower counts the record a moment after it has stored it."""
+        nodes, node, logs = await asyncio.to_thread(ask)
+        assert (nodes, node in {"1", "2", "3"}) == (3, True)
+        sizes = [part["partition_size"] for log in logs for part in log["log_dirs"][0]["topics"][0]["partitions"]]
+        assert len(sizes) == 3
+        return min(sizes) > 10_000
+
+    await until(is_counted_everywhere)
 
 
 async def _has_one(member) -> bool:

@@ -10,7 +10,7 @@ from tests.support.protocols.shared_queue import run_seed
 
 pytestmark = pytest.mark.extended
 
-QUICK_SEEDS = range(4)
+QUICK_SEEDS = range(6)
 EXPECTED_EVENTS = {
     *(f"sent by {protocol}" for protocol in ("grpc", "kafka", "amqp", "sqs")),
     *(f"{outcome} by amqp" for outcome in ("ack", "requeue", "reject", "disconnect")),

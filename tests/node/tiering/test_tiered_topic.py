@@ -233,7 +233,7 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
 
 def test_enabling_tiering_after_delete_records_offloads_and_serves_the_remaining_records(one: TieredCluster) -> None:
     one.create(tiered=False)
-    one.write(VALUES * 13)
+    one.write(VALUES * 12)
     extent = one.leader.extents[1]
     assert extent.size > 2_000
     one.delete_records(extent.next_offset - 1)
