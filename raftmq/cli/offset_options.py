@@ -43,10 +43,16 @@ def cluster_time(client: Client) -> datetime:
     return datetime.fromtimestamp(client.time_ms() / 1000, UTC)
 
 
-def resolve_offset(bounds: PartitionOffsets, offset: int | None) -> int:
-    """Return `offset` if it is given, or else the offset at the requested time, but at most the high watermark."""
-    wanted = bounds.offset_appended_at if offset is None else offset
-    return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
+async def resolve_offsets(
+    client: Client, topic: str, position: Position, partitions: Sequence[int] | None
+) -> dict[PartitionOffsets, int]:
+    """Return the offset of `position` in each partition, but at most its high watermark. It must not be "earliest"."""
+    time = position if isinstance(position, datetime) else None
+    resolved = {}
+    for bounds in await client.list_offsets(topic, partitions or None, appended_at=time):
+        wanted = position if isinstance(position, int) else bounds.offset_appended_at
+        resolved[bounds] = bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
+    return resolved
 
 
 async def check_offset_not_past_end(

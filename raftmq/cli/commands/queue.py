@@ -41,7 +41,7 @@ from raftmq.cli.commands.queue_move_back import move_back
 from raftmq.cli.commands.queue_push import push
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offset
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offsets
 from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
 from raftmq.cli.time_options import format_timestamp, parse_time_option
@@ -583,11 +583,8 @@ def seek(
         wanted = parse_start_position(position, cluster_time(client))
         if wanted == "earliest":
             return 0
-        time = wanted if isinstance(wanted, datetime) else None
-        starts = {
-            offsets.partition: resolve_offset(offsets, wanted if isinstance(wanted, int) else None)
-            for offsets in await client.list_offsets(name, partition or None, appended_at=time)
-        }
+        resolved = await resolve_offsets(client, name, wanted, partition)
+        starts = {bounds.partition: offset for bounds, offset in resolved.items()}
         _, partitions = await client.queues.describe_group(name, group)
         return sum(
             min(counts.backlog, max(0, starts.get(counts.partition, 0) - counts.lowest_unfinished))

@@ -27,7 +27,7 @@ from raftmq.cli.commands.apply import save_plan
 from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.commands.cluster_operations import ExecutionOptions, run_operation
 from raftmq.cli.commands.consume import json_line
-from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offset
+from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offsets
 from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client import Client
@@ -384,10 +384,7 @@ def delete_records(
     async def find_new_starts(client: Client) -> dict[PartitionOffsets, int]:
         position = parse_start_position(before, cluster_time(client), "--before")
         await check_offset_not_past_end(client, name, position, partition, "--before")
-        time = position if isinstance(position, datetime) else None
-        kept_from = position if isinstance(position, int) else None
-        bounds = await client.list_offsets(name, partition or None, appended_at=time)
-        return {offsets: resolve_offset(offsets, kept_from) for offsets in bounds}
+        return await resolve_offsets(client, name, position, partition)
 
     # What arrives while the user decides was not counted, and stays.
     wanted = look_up(target, find_new_starts)
