@@ -56,8 +56,8 @@ class AmqpSession(ClientContext):
         self.vhost = DEFAULT_VHOST
         """The virtual host in which the client's names are resolved."""
         self._vhost_incarnation: int | None = 0
-        self.private_bindings: dict[str, Permission] = {}
-        """The permission with which the client has bound a queue that it may read without one, by exchange."""
+        self.private_bindings: set[str] = set()
+        """The exchanges to which the client has bound a queue that it may read without a permission."""
 
     # -- authentication ----------------------------------------------------------------------------------------------
 
@@ -143,8 +143,11 @@ class AmqpSession(ClientContext):
 
     def note_private_binding(self, exchange: str, existing: Container[str]) -> None:
         """Add an exchange to `private_bindings`, and forget those that are no longer among the `existing` ones."""
-        self.private_bindings = {name: kept for name, kept in self.private_bindings.items() if name in existing}
-        self.private_bindings[exchange] = to_bind_private_queue(exchange)
+        self.private_bindings = {name for name in self.private_bindings if name in existing} | {exchange}
+
+    def reauthorize_private_bindings(self) -> None:
+        """Raise RaftmqError if the client may no longer bind to one of its `private_bindings`."""
+        self.require_permissions(*map(to_bind_private_queue, sorted(self.private_bindings)))
 
     def require_any_permission(self) -> None:
         """Raise PermissionDenied if the user has no read or write permission in the virtual host.

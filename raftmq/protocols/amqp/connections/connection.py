@@ -387,7 +387,7 @@ class AmqpConnection(BaseConnection):
             self._force_close(f"vhost '{self.session.vhost.name}' was deleted, or the user has lost access to it")
         elif self._is_open:
             try:
-                self.session.require_permissions(*self.session.private_bindings.values())
+                self.session.reauthorize_private_bindings()
             except RaftmqError as error:
                 self._force_close(f"the user may no longer bind its queues: {error.message}")
         for channel in list(self.channels.values()):
