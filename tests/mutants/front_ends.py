@@ -113,7 +113,7 @@ def amqp_disconnect_acknowledges(patch: Patch) -> None:
 @front_end_mutant
 def amqp_reject_drops(patch: Patch) -> None:
     """A rejected AMQP message is dropped, although its queue keeps dead letters."""
-    patch.setattr(Topic, "_keeps_records", lambda self: False)
+    patch.setattr(Topic, "_keeps_dead_letters", lambda self: False)
 
 
 @front_end_mutant

@@ -22,9 +22,9 @@ from raftmq.internal.v1 import storage_pb2
 
 APPLIED_KEY = b""
 GROUPS_MAX = 10_000
+"""The maximum number of groups per coordinator. Every replica holds them in memory."""
 UNUSED_GROUP_MS = 7 * 86_400_000
 """By default, a group that has nothing to remember expires after this long without use."""
-"""The maximum number of groups per coordinator. Every replica holds them in memory."""
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 Result = RaftmqError | list[RaftmqError | None] | None

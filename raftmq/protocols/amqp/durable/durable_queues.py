@@ -317,7 +317,7 @@ class Topic(Outbox[_Item]):
         await self._call_queue_service(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
-        if settlement is Settlement.REJECT and self._keeps_records():
+        if settlement is Settlement.REJECT and self._keeps_dead_letters():
             return len(
                 (
                     await self._call_queue_service(
@@ -330,7 +330,7 @@ class Topic(Outbox[_Item]):
         request = queue_pb2.ReleaseRequest(tokens=tokens, undelivered=settlement is Settlement.UNDELIVERED)
         return len((await self._call_queue_service(rpc_methods.RELEASE, request)).failures)
 
-    def _keeps_records(self) -> bool:
+    def _keeps_dead_letters(self) -> bool:
         """Return whether messages that a consumer rejects are kept as dead letters instead of dropped.
 
         A declared queue that keeps dead letters only because of its delivery limit drops the rejected ones.
