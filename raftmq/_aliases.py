@@ -19,41 +19,14 @@ _MOVED_INTO = {
     "raftmq.server": "console observe",
     "raftmq.testing": "chaos",
 }
-_MOVED_INTO_CLIENT = {
-    "_consume": "commits fetcher membership",
-    "_net": "connection event_loop login router",
-    "_produce": "accumulator produce_stream sender",
-    "_queue": "leases",
-}
 ALIASES = {
     **{f"raftmq.{name}": f"{package}.{name}" for package, names in _MOVED_INTO.items() for name in names.split()},
-    **{
-        f"raftmq.client.{name}": f"raftmq.client.{package}.{name}"
-        for package, names in _MOVED_INTO_CLIENT.items()
-        for name in names.split()
-    },
     **{
         f"raftmq.testing.history.{name}": f"raftmq.testing.{name}"
         for name in ("charts", "cluster_launcher", "seaweedfs", "statistics")
     },
     "raftmq.access": "raftmq.common.auth",
     "raftmq.assembly": "raftmq.node.wiring",
-    "raftmq.client.blocking_parts": "raftmq.client._blocking.admin_wrappers",
-    "raftmq.client.blocking_table": "raftmq.client._blocking.key_value_table",
-    "raftmq.client.blocking_transactions": "raftmq.client._blocking.transactions",
-    "raftmq.client.consumed": "raftmq.client._consume.transaction_offsets",
-    "raftmq.client.convert": "raftmq.client._net.protobuf_conversion",
-    "raftmq.client.deliveries": "raftmq.client._produce.delivery_callbacks",
-    "raftmq.client.demand": "raftmq.client._queue.prefetch",
-    "raftmq.client.functions": "raftmq.client._net.callback_executor",
-    "raftmq.client.handling": "raftmq.client._queue.handler_loop",
-    "raftmq.client.key_runs": "raftmq.client._queue.key_ordering",
-    "raftmq.client.link": "raftmq.client._net.connection_monitor",
-    "raftmq.client.receiving": "raftmq.client.queue",
-    "raftmq.client.receiving_once": "raftmq.client.queue_admin",
-    "raftmq.client.records": "raftmq.client._produce.record_encoding",
-    "raftmq.client.settling": "raftmq.client._queue.acknowledgements",
-    "raftmq.client.transaction_user": "raftmq.client._produce.transaction_manager",
     "raftmq.common.health": "raftmq.health",
     "raftmq.frozen": "raftmq.common.frozen_dataclass",
     "raftmq.machines": "raftmq.core.state_machine_factory",

@@ -20,7 +20,6 @@ def test_old_import_paths_do_not_load_a_module_twice():
     program = """
 import raftmq.survey.types
 from raftmq.access import scram
-from raftmq.client import router
 from raftmq.records.batch import partition_for_key
 from raftmq.sim import Cluster
 from raftmq.testing.history import cluster_launcher
@@ -28,12 +27,11 @@ from raftmq.testkit import charts
 from raftmq.tls import Tls
 assert (cluster_launcher.__name__, charts.__name__) == ("raftmq.testing.cluster_launcher", "raftmq.testing.charts")
 assert Tls is raftmq.Tls
-print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_for_key.__module__)
+print(raftmq.survey.types.__name__, scram.__name__, partition_for_key.__module__)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [
         "raftmq.health.types",
         "raftmq.common.auth.scram",
-        "raftmq.client._net.router",
         "raftmq.core.records.batch",
     ]
 

@@ -34,7 +34,7 @@ DISTRIBUTIONS = {
 }
 """The distributions behind those imports whose name differs."""
 OPTIONAL = {
-    ("raftmq.client._net.login", "raftmq.common.auth.certificate_login"),
+    ("raftmq.client.net.login", "raftmq.common.auth.certificate_login"),
     ("raftmq.client.tracing", "opentelemetry"),
     ("raftmq.common.tls.client", "raftmq.common.tls.certificates"),
     ("raftmq.core.records.compression", "raftmq.core.records.zstd_zstandard"),

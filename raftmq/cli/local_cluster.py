@@ -31,7 +31,7 @@ import grpc.aio
 
 from raftmq.cli import process_lookup
 from raftmq.cli.exit_codes import CommandError, explain
-from raftmq.client._net.login import Metadata, log_in_with_certificate
+from raftmq.client.net.login import Metadata, log_in_with_certificate
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, NodeTls, Security, read_files

@@ -11,7 +11,7 @@ from typing import Any
 from raftmq.cli import output
 from raftmq.cli.command_runner import Target, confirm, run
 from raftmq.client import Client
-from raftmq.client.plans import Plan
+from raftmq.client.admin.plans import Plan
 from raftmq.errors import InvalidArgument, RaftmqError
 
 

@@ -16,37 +16,66 @@ depends on the protocol, the record format and the errors, but not on broker cod
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftmq.client._net.connection import AddressMap
-from raftmq.client.access_rules import AccessKey, AccessRule, AccessRules
-from raftmq.client.admin import NewTopic
-from raftmq.client.client import Client, connect
-from raftmq.client.consumer import Consumer
-from raftmq.client.exchanges import (
+from raftmq.client.admin.access_rules import AccessKey, AccessRule, AccessRules, Users
+from raftmq.client.admin.cluster import Backups, Cluster, GivenUpDisk, GroupRecovery, RecoveryPlan
+from raftmq.client.admin.connections import ConnectionDescription, ConnectionList, Connections, ConsumerDescription
+from raftmq.client.admin.exchanges import (
     BindingDescription,
     ExchangeDescription,
+    Exchanges,
     Published,
     RouteDescription,
     RouteStep,
     TopicReceipt,
 )
-from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.groups import CommittedOffset
-from raftmq.client.producer import Producer
-from raftmq.client.publishing import CORRELATION_ID, REPLY_TO, Requester
-from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker
-from raftmq.client.queue_admin import (
+from raftmq.client.admin.groups import (
+    CommittedOffset,
+    GroupDescription,
+    GroupMemberDescription,
+    GroupPartitionDescription,
+    Groups,
+    GroupSummary,
+    OffsetReset,
+)
+from raftmq.client.admin.monitoring import (
+    Explanation,
+    Monitoring,
+    NextStep,
+    RecordEvent,
+    RecordTrace,
+    SearchResult,
+    TopicSize,
+)
+from raftmq.client.admin.plans import Plan, Plans
+from raftmq.client.admin.policies import Policies, PolicyDescription
+from raftmq.client.admin.queues import (
+    Dropped,
+    MoveBackResult,
     PeekedMessage,
     ProcessedKey,
     QueueCounts,
     QueueGroupDescription,
+    Queues,
     QueueSettings,
     ReceivedMessage,
     Redriven,
+    SettledTokens,
 )
+from raftmq.client.admin.temporary_queues import TemporaryQueue, TemporaryQueues
+from raftmq.client.admin.topics import Admin, NewTopic
+from raftmq.client.admin.transactions import TransactionDescription, Transactions, TransactionSummary
+from raftmq.client.admin.virtual_hosts import VirtualHostDescription
+from raftmq.client.client import Client, connect
+from raftmq.client.consuming.consumer import Consumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_options import GroupOptions
+from raftmq.client.consuming.table import Changes, Table, TableOptions
+from raftmq.client.net.connection import AddressMap
+from raftmq.client.producing.producer import Producer
+from raftmq.client.publishing.publisher import CORRELATION_ID, REPLY_TO, Requester
+from raftmq.client.queues.worker import AckReceipt, QueueMessage, QueueWorker
 from raftmq.client.retry import RetryPolicy
-from raftmq.client.table import Table
-from raftmq.client.transaction_admin import TransactionDescription, TransactionSummary
-from raftmq.client.transactions import Transaction
+from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import (
     Acks,
     BatchReceipt,
@@ -58,8 +87,11 @@ from raftmq.client.types import (
     Isolation,
     NewRecord,
     NodeDescription,
+    OperationDescription,
     PartitionDescription,
     PartitionOffsets,
+    ProducerDescription,
+    QuotaDescription,
     RecordReceipt,
     ReplicaDescription,
     ServerDescription,
@@ -86,49 +118,92 @@ __all__ = [
     "AckReceipt",
     "Acks",
     "AddressMap",
+    "Admin",
+    "Backups",
     "BatchReceipt",
     "BindingDescription",
+    "Changes",
     "Client",
+    "Cluster",
     "ClusterDescription",
     "ClusterNodeDescription",
     "ClusterVersion",
     "CommittedOffset",
+    "ConnectionDescription",
+    "ConnectionList",
+    "Connections",
     "ConsumedBatch",
     "ConsumedRecord",
     "Consumer",
+    "ConsumerDescription",
+    "Dropped",
     "ExchangeDescription",
+    "Exchanges",
+    "Explanation",
+    "GivenUpDisk",
     "GroupConsumer",
+    "GroupDescription",
+    "GroupMemberDescription",
+    "GroupOptions",
+    "GroupPartitionDescription",
+    "GroupRecovery",
+    "GroupSummary",
+    "Groups",
     "Isolation",
+    "Monitoring",
+    "MoveBackResult",
     "NewRecord",
     "NewTopic",
+    "NextStep",
     "NodeDescription",
+    "OffsetReset",
+    "OperationDescription",
     "PartitionDescription",
     "PartitionOffsets",
     "PeekedMessage",
+    "Plan",
+    "Plans",
+    "Policies",
+    "PolicyDescription",
     "ProcessedKey",
     "Producer",
+    "ProducerDescription",
     "Published",
     "QueueCounts",
     "QueueGroupDescription",
     "QueueMessage",
     "QueueSettings",
     "QueueWorker",
+    "Queues",
+    "QuotaDescription",
     "ReceivedMessage",
+    "RecordEvent",
     "RecordReceipt",
+    "RecordTrace",
+    "RecoveryPlan",
     "Redriven",
     "ReplicaDescription",
     "Requester",
     "RetryPolicy",
     "RouteDescription",
     "RouteStep",
+    "SearchResult",
     "ServerDescription",
+    "SettledTokens",
     "Table",
+    "TableOptions",
+    "TemporaryQueue",
+    "TemporaryQueues",
     "Tls",
     "TopicDescription",
     "TopicReceipt",
+    "TopicSize",
     "Transaction",
     "TransactionDescription",
     "TransactionSummary",
+    "Transactions",
+    "Users",
+    "VirtualHostDescription",
     "blocking",
     "connect",
 ]

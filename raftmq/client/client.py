@@ -9,41 +9,45 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
-from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._instrumentation import traced_class
-from raftmq.client._net.callback_executor import is_async
-from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
-from raftmq.client._net.login import Secret, create_session
-from raftmq.client._net.protobuf_conversion import in_range
-from raftmq.client._net.router import MetadataCache, Router
-from raftmq.client._produce.accumulator import ProducerSettings
-from raftmq.client._produce.record_encoding import check_acks
-from raftmq.client._produce.transaction_manager import (
+from raftmq.client.admin.access_rules import Users
+from raftmq.client.admin.cluster import Backups, Cluster
+from raftmq.client.admin.connections import Connections
+from raftmq.client.admin.groups import Groups
+from raftmq.client.admin.monitoring import Monitoring
+from raftmq.client.admin.plans import Plans
+from raftmq.client.admin.policies import Policies
+from raftmq.client.admin.queues import Queues
+from raftmq.client.admin.topics import Admin
+from raftmq.client.admin.transactions import Transactions
+from raftmq.client.callbacks import is_async
+from raftmq.client.consuming.consumer import Consumer, Start, Until, check_place, list_offsets
+from raftmq.client.consuming.fetcher import FetchSettings
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_options import GroupOptions, group_consumer
+from raftmq.client.consuming.table import Table, TableOptions
+from raftmq.client.consuming.traced import TracedConsumer
+from raftmq.client.net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
+from raftmq.client.net.login import Secret, create_session
+from raftmq.client.net.protobuf_conversion import in_range
+from raftmq.client.net.router import MetadataCache, Router
+from raftmq.client.producing.accumulator import ProducerSettings
+from raftmq.client.producing.producer import Producer
+from raftmq.client.producing.record_encoding import check_acks
+from raftmq.client.producing.traced import TracedProducer
+from raftmq.client.publishing.publisher import PublishingClient
+from raftmq.client.queues.key_ordering import KEY_RUN_MAX
+from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.client.queues.traced import TracedWorker
+from raftmq.client.queues.worker import QueueWorker, WorkerSettings
+from raftmq.client.retry import RetryPolicy, may_retry_read
+from raftmq.client.tracing import is_tracing
+from raftmq.client.transactions.manager import (
     TIMEOUT_MS_MAX,
     TIMEOUT_MS_MIN,
     TransactionManager,
     TransactionSettings,
 )
-from raftmq.client._queue.key_ordering import KEY_RUN_MAX
-from raftmq.client.access_rules import Users
-from raftmq.client.admin import Admin
-from raftmq.client.cluster import Backups, Cluster
-from raftmq.client.connections import Connections
-from raftmq.client.consumer import Consumer, Start, Until, check_place, list_offsets
-from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.groups import GroupOptions, Groups, group_consumer
-from raftmq.client.monitoring import Monitoring
-from raftmq.client.plans import Plans
-from raftmq.client.policies import Policies
-from raftmq.client.producer import Producer
-from raftmq.client.publishing import PublishingClient
-from raftmq.client.queue import QueueWorker, WorkerSettings
-from raftmq.client.queue_admin import Queues
-from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
-from raftmq.client.retry import RetryPolicy, may_retry_read
-from raftmq.client.table import Table, TableOptions
-from raftmq.client.transaction_admin import Transactions
-from raftmq.client.transactions import Transaction
+from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets
 from raftmq.common.tls import Tls
 from raftmq.errors import InvalidArgument, NotReady, RaftmqError, TlsFailed, Unavailable, WrongPort
@@ -243,7 +247,8 @@ class Client(PublishingClient):
             compression=to_compression(compression),
             stream=stream,
         )
-        return traced_class(Producer)(topic, self._router, settings, buffer_bytes=buffer_bytes)
+        kind = TracedProducer if is_tracing() else Producer
+        return kind(topic, self._router, settings, buffer_bytes=buffer_bytes)
 
     @overload
     def consumer(
@@ -324,7 +329,7 @@ class Client(PublishingClient):
         settings = FetchSettings(
             max_bytes, max_wait_ms, isolation, prefetch_bytes, unavailable_timeout_ms, on_trimmed, rack
         )
-        kind = traced_class(Consumer)
+        kind = TracedConsumer if is_tracing() else Consumer
         return kind(topic, self._router, settings, partitions=partitions, start=start, until=until)
 
     @overload
@@ -411,7 +416,8 @@ class Client(PublishingClient):
         settings = WorkerSettings(
             worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms, key_run_max, create_group
         )
-        return traced_class(QueueWorker)(self._router, topic, group, settings)
+        kind = TracedWorker if is_tracing() else QueueWorker
+        return kind(self._router, topic, group, settings)
 
     def transaction(
         self,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.client._net.callback_executor import call
+from raftmq.client.callbacks import call
 from raftmq.errors import (
     DeadlineExceeded,
     Outcome,

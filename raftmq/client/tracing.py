@@ -43,9 +43,19 @@ LINKS_MAX = 128
 """OpenTelemetry's default limit on the links of a span."""
 
 
+def is_tracing() -> bool:
+    """Return whether the application uses OpenTelemetry."""
+    return "opentelemetry.trace" in sys.modules
+
+
 def find() -> Tracing | None:
     """Return the shared `Tracing` object, or None if the application does not use OpenTelemetry."""
-    return _shared_tracing() if "opentelemetry.trace" in sys.modules else None
+    return _shared_tracing() if is_tracing() else None
+
+
+def require_tracing() -> Tracing:
+    """Return the shared `Tracing` object, for the classes that only applications with OpenTelemetry get."""
+    return _shared_tracing()
 
 
 @cache

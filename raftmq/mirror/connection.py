@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from raftmq.client._net.router import HasHeader
 from raftmq.client.client import Client
+from raftmq.client.net.router import HasHeader
 from raftmq.client.retry import may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import ANY_NAME, BASIC_RESOURCES, Resource

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.client._net.router import HasHeader
+from raftmq.client.net.router import HasHeader
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.mirror.connection import MirrorConnection

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from raftmq.client.access_rules import AccessRule, AccessRules
+from raftmq.client.admin.access_rules import AccessRule, AccessRules
 from tests.cli.conftest import Command, against
 from tests.integration.clusters import Spare
 

@@ -29,7 +29,7 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster
 from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, TypicalAppLoad
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
-from raftmq.client._net import protobuf_conversion
+from raftmq.client.net import protobuf_conversion
 from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
 from raftmq.testing.statistics import Sample

@@ -14,8 +14,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client._consume.membership import Partition
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import Partition
 from tests.cli.conftest import Command, CommandResult, against
 from tests.integration.clusters import Spare
 from tests.integration.workload import until

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from raftmq.cli import status_formatting
 from raftmq.cli.status_formatting import ClusterSnapshot, Health, Level
-from raftmq.client.cluster import Survey
+from raftmq.client.admin.cluster import Survey
 from raftmq.client.types import (
     ClusterDescription,
     ClusterNodeDescription,

@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 import raftmq
-from raftmq.client import Client, RetryPolicy, group_consumer
+from raftmq.client import Client, RetryPolicy
+from raftmq.client.consuming import group_consumer
 from tests.client.fake_group import Fetcher
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, simulated_cluster

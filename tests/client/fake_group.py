@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client._consume.commits import CommitMode, GroupSettings
-from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._consume.membership import CoordinatorClient, MemberSettings, Partition
-from raftmq.client._net.event_loop import LoopThread
-from raftmq.client._net.router import Router
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.commits import CommitMode, GroupSettings
+from raftmq.client.consuming.fetcher import FetchSettings
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import MemberSettings, Partition
+from raftmq.client.net.coordinator import CoordinatorClient
+from raftmq.client.net.event_loop import LoopThread
+from raftmq.client.net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import FencedMember, UnknownMember

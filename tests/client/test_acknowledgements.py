@@ -11,13 +11,13 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client import queue
-from raftmq.client._net.router import Router
-from raftmq.client._queue.acknowledgements import ERROR_BYTES_MAX, SettleKind, Settler
-from raftmq.client._queue.leases import Lease, LeasedDelivery
-from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
-from raftmq.client.queue_admin import Queues, QueueSettings
-from raftmq.client.queue_message import ack_and_publish
+from raftmq.client.admin.queues import Queues, QueueSettings
+from raftmq.client.net.router import Router
+from raftmq.client.queues import worker as queue
+from raftmq.client.queues.acknowledgements import ERROR_BYTES_MAX, SettleKind, Settler
+from raftmq.client.queues.leases import Lease, LeasedDelivery
+from raftmq.client.queues.message import ack_and_publish
+from raftmq.client.queues.worker import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.types import Acks, NewRecord
 from raftmq.common import grpc_status

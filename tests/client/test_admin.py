@@ -12,8 +12,8 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client, NewRecord, NewTopic
-from raftmq.client.admin import Admin
-from raftmq.client.queue_admin import QueueChanges
+from raftmq.client.admin.queues import QueueChanges
+from raftmq.client.admin.topics import Admin
 from raftmq.common import rpc_methods
 from raftmq.errors import Outcome
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, MoreTopicSettings
@@ -142,7 +142,7 @@ async def test_describe_producers_pages_through_all_producers(
     assert (everything[0].producer_epoch, everything[0].first_sequence) == (0, 0)
     appended_ms = cluster.topics["t"][0].batches[-1].append_time_ms
     assert (everything[0].last_append_time_ms, everything[0].expires_in_ms) == (appended_ms, 5_000)
-    monkeypatch.setattr("raftmq.client.admin.PAGE", 2)
+    monkeypatch.setattr("raftmq.client.admin.topics.PAGE", 2)
     assert await client.admin.describe_producers("t") == everything
     assert await client.admin.describe_producers("t", limit=1) == everything[:1]
     assert cluster.count("DescribeProducers") == 4

@@ -12,8 +12,8 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import NewRecord, blocking
-from raftmq.client._blocking import admin_wrappers
 from raftmq.client.blocking import BlockingClient
+from raftmq.client.blocking import admin as admin_wrappers
 from raftmq.errors import Outcome, RaftmqError
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault

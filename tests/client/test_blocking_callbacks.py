@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from raftmq.client._blocking.admin_wrappers import BlockingMessage
-from raftmq.client._consume.membership import Partition
-from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer, _wrap_in_own_thread
-from raftmq.client.queue_message import Lease, QueueMessage
+from raftmq.client.blocking.admin import BlockingMessage
+from raftmq.client.consuming.membership import Partition
+from raftmq.client.net.event_loop import LoopThread
+from raftmq.client.queues.message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer
 from tests.support.client.settling import Holder

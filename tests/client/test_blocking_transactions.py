@@ -7,9 +7,8 @@ import asyncio
 import pytest
 
 from raftmq import errors
-from raftmq.client._blocking import transactions
-from raftmq.client._blocking.admin_wrappers import BlockingMessage
-from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
+from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer, transactions
+from raftmq.client.blocking.admin import BlockingMessage
 from raftmq.common import rpc_methods
 from tests.client.fake_group import PartitionListener, consumer
 from tests.support.client.blocking import program

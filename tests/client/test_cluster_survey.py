@@ -8,7 +8,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client.cluster import Survey, merge_descriptions
+from raftmq.client.admin.cluster import Survey, merge_descriptions
 from raftmq.client.types import (
     ClusterDescription,
     ClusterNodeDescription,

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.client._consume import commits
-from raftmq.client._consume.commits import commit_on_behalf_of_members
+from raftmq.client.consuming import commits
+from raftmq.client.consuming.commits import commit_on_behalf_of_members
 from raftmq.errors import GroupNotEmpty, UnknownMember
 from raftmq.v1 import groups_pb2
 from tests.support.client.commits import ScriptedCalls

@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client._consume.commits import OffsetCommitter, commit_without_joining
-from raftmq.client._consume.membership import Membership
+from raftmq.client.consuming.commits import OffsetCommitter, commit_without_joining
+from raftmq.client.consuming.membership import Membership
 from raftmq.common import grpc_status
 from raftmq.errors import (
     GroupNotEmpty,

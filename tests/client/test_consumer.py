@@ -15,7 +15,7 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client, NewRecord
-from raftmq.client._consume import fetcher
+from raftmq.client.consuming import fetcher
 from raftmq.core.records.batch import make_batch
 from raftmq.core.records.log_entry import crc32c
 from raftmq.v1 import types_pb2

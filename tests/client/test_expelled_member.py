@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.client._consume.membership import Partition
+from raftmq.client.consuming.membership import Partition
 from raftmq.errors import FencedMember, UnknownMember
 from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener, consumer
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftmq.client import Client
-from raftmq.client._net import login
+from raftmq.client.net import login
 from raftmq.errors import Unauthenticated
 from tests.support.client.cluster import Cluster, Fault
 

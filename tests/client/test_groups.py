@@ -6,9 +6,10 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client import groups
-from raftmq.client._net.router import Router
-from raftmq.client.groups import Groups, group_consumer
+from raftmq.client.admin import groups
+from raftmq.client.admin.groups import Groups
+from raftmq.client.consuming.group_options import group_consumer
+from raftmq.client.net.router import Router
 from raftmq.errors import InvalidArgument, NoLeader, Unavailable, UnknownGroup
 from raftmq.v1 import groups_pb2
 from tests.support.client.commits import LOST, ScriptedCalls

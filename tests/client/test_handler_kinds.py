@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingWorker
-from raftmq.client.queue import QueueMessage, QueueWorker
+from raftmq.client.net.event_loop import LoopThread
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import InvalidArgument, NoLeader, RaftmqError
 from raftmq.v1 import queue_pb2

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftmq.client._queue import acknowledgements
-from raftmq.client.queue import QueueMessage
+from raftmq.client.queues import acknowledgements
+from raftmq.client.queues.worker import QueueMessage
 from raftmq.common import grpc_status
 from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2

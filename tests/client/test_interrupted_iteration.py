@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client import Client
-from raftmq.client._net.event_loop import LoopThread, Waited
 from raftmq.client.blocking import BlockingGroupConsumer, BlockingWorker
+from raftmq.client.net.event_loop import LoopThread, Waited
 from raftmq.errors import NoLeader
 from tests.client.fake_group import Coordinator, PartitionListener, blocking_consumer, consumer
 from tests.support.client.cluster import Cluster

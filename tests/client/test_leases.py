@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from raftmq.client._queue.leases import Lease, LeasedDelivery, LeaseRenewer
-from raftmq.client.queue import QueueMessage
+from raftmq.client.queues.leases import Lease, LeasedDelivery, LeaseRenewer
+from raftmq.client.queues.worker import QueueMessage
 from tests.clock import LoopClock
 from tests.support.client.leases import LEASE_MS, Partition, until
 

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from raftmq.client._net.login import PasswordLogin, SecretFile, create_session
+from raftmq.client.net.login import PasswordLogin, SecretFile, create_session
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from raftmq.client import group_consumer
-from raftmq.client._consume.commits import CommitMode
-from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer
+from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming.commits import CommitMode
+from raftmq.client.net.event_loop import LoopThread
 from raftmq.client.types import ConsumedBatch
 from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, Outcome, PreconditionFailed, RaftmqError, StaleMember
@@ -147,7 +147,7 @@ async def test_commit_for_a_lost_partition_raises_stale_member() -> None:
     ledger = RecordingCoordinator()
     async with consumer(ledger, PartitionListener()) as member:
         await anext(member)
-        member.lost()
+        member._on_partitions_lost()
         with pytest.raises(StaleMember):
             await member.commit({KEY: 1})
     assert not ledger.commits

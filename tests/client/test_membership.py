@@ -8,8 +8,9 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client._consume.membership import Assignment, CoordinatorClient, MemberSettings, Membership
-from raftmq.client._net.router import Router
+from raftmq.client.consuming.membership import Assignment, MemberSettings, Membership
+from raftmq.client.net.coordinator import CoordinatorClient
+from raftmq.client.net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import FencedMember, RaftmqError
 from raftmq.v1 import groups_pb2

@@ -12,9 +12,9 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client
-from raftmq.client._net.connection import ConnectionPool, NodeChannel, parse_addresses
-from raftmq.client._net.router import ClusterImage, Leader, MetadataCache, Router
-from raftmq.client.cluster import Cluster as ClusterApi
+from raftmq.client.admin.cluster import Cluster as ClusterApi
+from raftmq.client.net.connection import ConnectionPool, NodeChannel, parse_addresses
+from raftmq.client.net.router import ClusterImage, Leader, MetadataCache, Router
 from raftmq.common import rpc_methods
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials

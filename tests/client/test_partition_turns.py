@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.client import Client, NewRecord
-from raftmq.client.group_consumer import TURN_S
+from raftmq.client.consuming.group_consumer import TURN_S
 from tests.clock import LoopClock, pass_time
 from tests.support.client.cluster import Cluster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.client._queue.prefetch import IDLE_S, PREFETCH_MAX, Demand
+from raftmq.client.queues.prefetch import IDLE_S, PREFETCH_MAX, Demand
 
 
 def demand_after_work(work_s: float, messages: int = 50) -> Demand:

@@ -12,9 +12,9 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client, NewRecord
-from raftmq.client._net.connection import Address, NodeChannel
-from raftmq.client._produce.produce_stream import COLLECT_MAX_S, WINDOW, WINDOW_BYTES, ProduceStream
-from raftmq.client._produce.sender import LOAD_BYTES
+from raftmq.client.net.connection import Address, NodeChannel
+from raftmq.client.net.produce_stream import COLLECT_MAX_S, WINDOW, WINDOW_BYTES, ProduceStream
+from raftmq.client.producing.sender import LOAD_BYTES
 from raftmq.common import grpc_status
 from raftmq.core.records.batch import build_batch
 from raftmq.core.records.protobuf_wire import encode_record
@@ -26,7 +26,7 @@ from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 
 if TYPE_CHECKING:
-    from raftmq.client._produce.produce_stream import Call
+    from raftmq.client.net.produce_stream import Call
 
 pytestmark = pytest.mark.extended
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftmq.client import Client
-from raftmq.client import producer as producing
-from raftmq.client._produce import sender
+from raftmq.client.producing import producer as producing
+from raftmq.client.producing import sender
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueueFull
 from tests.clock import LoopClock, pass_time
 from tests.support.client.cluster import Cluster, Fault

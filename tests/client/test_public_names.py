@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
+import raftmq.blocking
 from raftmq.errors import RaftmqError
 
 pytestmark = pytest.mark.extended
@@ -34,3 +36,19 @@ def test_every_name_in_the_documentation_is_exported() -> None:
     names = set(re.findall(r"\braftmq\.([A-Z]\w+|connect|blocking|errors)\b", text))
     assert len(names) > 5
     assert [name for name in sorted(names) if not hasattr(raftmq, name)] == []
+
+
+def test_every_type_that_a_public_class_names_is_exported() -> None:
+    exported = [getattr(module, name) for module in (raftmq.client, raftmq.blocking) for name in module.__all__]
+    named = set()
+    for public in filter(inspect.isclass, exported):
+        annotations = [annotation for name, annotation in inspect.get_annotations(public).items() if name[0] != "_"]
+        for name, method in inspect.getmembers(public, inspect.isfunction):
+            if name[0] != "_":
+                annotations.extend(method.__annotations__.values())
+        namespace = vars(sys.modules[public.__module__])
+        named.update(filter(inspect.isclass, map(namespace.get, re.findall(r"\w+", str(annotations)))))
+    own = {value for value in named if value.__module__.startswith("raftmq.client.")}
+    assert raftmq.client.GroupDescription in own
+    hidden = {value.__name__ for value in own - set(exported) if not getattr(value, "_is_protocol", False)}
+    assert hidden == set()

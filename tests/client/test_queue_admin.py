@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftmq.client import RetryPolicy
-from raftmq.client.queue_admin import QueueGroupDescription, Queues, QueueSettings
+from raftmq.client.admin.queues import QueueGroupDescription, Queues, QueueSettings
 from raftmq.errors import InvalidArgument, UnexpectedVersion, UnknownQueueGroup
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftmq.client import group_consumer
-from raftmq.client._consume.membership import Partition
+from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming.membership import Partition
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, Unavailable, UnknownTopic
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener, consumer

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq import NewRecord
-from raftmq.client._net.router import ClusterClock
-from raftmq.client._produce.record_encoding import encode, encode_batch, record_to_proto
+from raftmq.client.net.router import ClusterClock
+from raftmq.client.producing.record_encoding import encode, encode_batch, record_to_proto
 from raftmq.core.records.batch import plain_records
 from raftmq.errors import InvalidArgument
 

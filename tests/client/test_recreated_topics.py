@@ -6,7 +6,7 @@ import pytest
 
 from raftmq import errors
 from raftmq.client import Client
-from raftmq.client.consumer import Start
+from raftmq.client.consuming.consumer import Start
 from raftmq.core.records.batch import partition_for_key
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault, Partition

@@ -9,7 +9,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client._net.router import ClusterClock, elapsed_ms
+from raftmq.client.net.router import ClusterClock, elapsed_ms
 from raftmq.core.records.batch import decode_records
 from tests.support.client.cluster import Cluster, Fault
 

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from raftmq import errors
 from raftmq.client import Client
-from raftmq.client._consume import fetcher
-from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher
-from raftmq.client._net import connection, connection_monitor
-from raftmq.client._net.connection import Address, CallSize, NodeChannel
-from raftmq.client._net.connection_monitor import MOST_MS, SMALL_BYTES, ThroughputEstimator
-from raftmq.client._net.router import Router
+from raftmq.client.consuming import fetcher
+from raftmq.client.consuming.fetcher import FetchSettings, PartitionFetcher
+from raftmq.client.net import connection, connection_monitor
+from raftmq.client.net.connection import Address, CallSize, NodeChannel
+from raftmq.client.net.connection_monitor import MOST_MS, SMALL_BYTES, ThroughputEstimator
+from raftmq.client.net.router import Router
 from raftmq.client.types import Isolation
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.records.batch import make_batch

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.errors import GroupNotEmpty
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener, consumer

@@ -13,7 +13,7 @@ import raftmq
 from raftmq import errors
 from raftmq.client import Client, Table
 from raftmq.client.blocking import BlockingClient
-from raftmq.client.table import TOMBSTONES_MAX
+from raftmq.client.consuming.table import TOMBSTONES_MAX
 from raftmq.core.records.batch import make_batch
 from raftmq.v1 import types_pb2
 from tests.clock import LoopClock

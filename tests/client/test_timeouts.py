@@ -15,9 +15,9 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client, RetryPolicy
-from raftmq.client._net import router
-from raftmq.client._net.connection import Address, NodeChannel
-from raftmq.client._net.router import MetadataCache, Router
+from raftmq.client.net import router
+from raftmq.client.net.connection import Address, NodeChannel
+from raftmq.client.net.router import MetadataCache, Router
 from raftmq.client.retry import RetryCheck, may_retry_read, may_retry_write
 from raftmq.common import rpc_methods
 from raftmq.errors import RaftmqError

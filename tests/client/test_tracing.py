@@ -16,9 +16,9 @@ from opentelemetry.trace import SpanKind, StatusCode
 import raftmq
 from raftmq.client import Client, NewRecord, tracing
 from raftmq.client.blocking import BlockingClient
-from raftmq.client.producer import Producer
-from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.traced import TracedWorker
+from raftmq.client.producing.producer import Producer
+from raftmq.client.queues.traced import TracedWorker
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.core.records.batch import decode_records
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.client.blocking import program

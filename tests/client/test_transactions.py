@@ -215,7 +215,7 @@ async def test_unanswered_transaction_commit_has_an_unknown_outcome(
         async with client.transaction("billing", timeout_ms=1_000) as transaction:
             await (await transaction.send("bills", b"a"))
             cluster.script("EndTransaction", *[Fault(lose_answer=True)] * 10_000)
-            monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
+            monkeypatch.setattr("raftmq.client.transactions.manager.WITHIN_MS_MIN", 1)
 
     with pytest.raises(RaftmqError, match="no node has confirmed whether transaction billing is committed") as caught:
         await work()
@@ -285,7 +285,7 @@ async def test_expired_transactional_id_is_initialized_again(
         async with client.transaction("billing") as transaction:
             await transaction.send("bills", value)
         cluster.script("EndTransaction", Fault(refuse=errors.UnknownTransaction("expired", field="transaction")))
-        monkeypatch.setattr("raftmq.client._produce.transaction_manager.IDLE_S", -1)
+        monkeypatch.setattr("raftmq.client.transactions.manager.IDLE_S", -1)
     assert bills.values() == [b"a", b"b"]
     assert [begin.producer_id for begin in cluster.requests(rpc_methods.BEGIN_TRANSACTION)] == [0, 0]
 

@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client import group_consumer
-from raftmq.client._consume.commits import GroupSettings, OwnedPartition, starting_offsets
-from raftmq.client._consume.fetcher import FetchSettings
-from raftmq.client._net.router import Router
-from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.groups import group_consumer as member_of
+from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming.commits import GroupSettings, OwnedPartition, starting_offsets
+from raftmq.client.consuming.fetcher import FetchSettings
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_options import group_consumer as member_of
+from raftmq.client.net.router import Router
 from raftmq.client.types import ConsumedBatch, PartitionOffsets
 from raftmq.errors import CorruptBatch, NoLeader, OffsetOutOfRange, RaftmqError
 from raftmq.v1 import groups_pb2
@@ -119,7 +119,7 @@ async def test_auto_offset_reset_latest_starts_at_the_end_offsets_recorded_when_
     async def bounds(_router: object, _topic: str, numbers: list[int], *, found: Any, **_: object) -> None:
         found.update({number: PartitionOffsets(number, 0, 30, 1, group_start_offset=4) for number in numbers})
 
-    monkeypatch.setattr("raftmq.client._consume.commits.list_offsets", bounds)
+    monkeypatch.setattr("raftmq.client.consuming.commits.list_offsets", bounds)
     settings = GroupSettings("after", 1, "latest", 60_000, 0)
     wanted = {("orders", number): 7 for number in range(3)} | {("lines", 0): 8}
     ends = {7: {0: 20, 1: None}}

@@ -11,7 +11,7 @@ import pytest
 
 import raftmq
 from raftmq.client import Client
-from raftmq.client.queue_message import Lease, QueueMessage
+from raftmq.client.queues.message import Lease, QueueMessage
 from raftmq.errors import UnknownTopic
 from raftmq.v1 import queue_pb2
 from tests.support.client.cluster import Cluster

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.cli.commands.mirror_options import _parse_properties
 from raftmq.cli.push.signing import SigningSecrets
-from raftmq.client._net.login import read_password
+from raftmq.client.net.login import read_password
 from raftmq.common.auth.access_keys import parse_seeds
 from raftmq.common.secret_files import read_secret_file
 from raftmq.common.tls import pem

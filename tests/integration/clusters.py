@@ -10,7 +10,7 @@ import pytest
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster, SupervisorError
-from raftmq.client._consume.membership import CoordinatorClient
+from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.common import rpc_methods
 from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry

@@ -15,8 +15,8 @@ from grpc import aio
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
-from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, Outcome, RaftmqError
 from raftmq.v1 import queue_pb2, queue_pb2_grpc, types_pb2

@@ -11,7 +11,7 @@ from pamqp.commands import Basic, Channel, Exchange, Queue
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.temporary_queues import TemporaryQueue
+from raftmq.client.admin.temporary_queues import TemporaryQueue
 from raftmq.common.ids import NodeId
 from tests.protocols.amqp.client import Closed, connected, dialled, rejection, until
 

@@ -39,8 +39,8 @@ from yarl import URL
 import raftmq
 from raftmq.cli.command_runner import TLS_VARIABLE
 from raftmq.cli.commands.bench.connection import open_channels
-from raftmq.client._net.login import read_password
-from raftmq.client.access_rules import AccessRule
+from raftmq.client.admin.access_rules import AccessRule
+from raftmq.client.net.login import read_password
 from raftmq.common.tls.pem import blocks
 from raftmq.errors import PermissionDenied, Unauthenticated
 from raftmq.v1 import access_pb2, access_pb2_grpc

@@ -15,7 +15,7 @@ from pamqp.commands import Queue
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.connections import ConnectionDescription
+from raftmq.client.admin.connections import ConnectionDescription
 from raftmq.errors import NotFound
 from raftmq.v1 import queue_pb2, queue_pb2_grpc
 from tests.cli.conftest import Command, against, raftmq_command

@@ -15,9 +15,9 @@ from grpc import StatusCode, aio
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
-from raftmq.client._consume.commits import CommitMode
-from raftmq.client._consume.membership import Partition
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.commits import CommitMode
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import Partition
 from raftmq.common.ids import NodeId
 from raftmq.errors import FencedMember, PreconditionFailed, StaleMember
 from raftmq.v1 import groups_pb2, groups_pb2_grpc

@@ -12,7 +12,7 @@ import pytest
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.common.ids import NodeId
 from raftmq.errors import GroupNotEmpty, UnknownGroup
 from tests.integration.workload import until

@@ -9,7 +9,7 @@ from grpc import aio
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.publishing import ROUTING_KEY
+from raftmq.client.publishing.publisher import ROUTING_KEY
 from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, Unroutable

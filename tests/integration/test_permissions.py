@@ -19,7 +19,7 @@ from grpc import aio
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.access_rules import OPERATIONS, RESOURCES, AccessRule
+from raftmq.client.admin.access_rules import OPERATIONS, RESOURCES, AccessRule
 from raftmq.common.auth.audit import FILE
 from raftmq.common.rpc import Need, full_name, services
 from raftmq.common.tls.certificate_authority import Authority

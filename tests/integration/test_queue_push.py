@@ -22,7 +22,7 @@ from aiohttp import web
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.queue_admin import PeekedMessage, State
+from raftmq.client.admin.queues import PeekedMessage, State
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.settings import QueueSettings

@@ -12,7 +12,7 @@ import pytest
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
-from raftmq.client._net.connection import NodeChannel
+from raftmq.client.net.connection import NodeChannel
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits, NodeEntry

@@ -13,7 +13,7 @@ import yaml
 import raftmq
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.access_rules import AccessRule
+from raftmq.client.admin.access_rules import AccessRule
 from raftmq.common.auth.sessions import Session, SessionKind, SessionSigner
 from raftmq.common.ids import NodeId
 from raftmq.config import load

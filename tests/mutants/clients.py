@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.client._consume.fetcher import PartitionFetcher
-from raftmq.client._produce import sender
-from raftmq.client._produce.accumulator import ProducerBatch
-from raftmq.client._produce.sender import PartitionSender
+from raftmq.client.consuming.fetcher import PartitionFetcher
+from raftmq.client.producing import sender
+from raftmq.client.producing.accumulator import ProducerBatch
+from raftmq.client.producing.sender import PartitionSender
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import Outcome, with_outcome
 from tests.mutants.table import Patch, instead, mutant

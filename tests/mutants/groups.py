@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftmq.client._consume.commits import CommitMetadata, OffsetCommitter, OwnedPartition
-from raftmq.client._consume.membership import Partition
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.commits import CommitMetadata, OffsetCommitter, OwnedPartition
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import Partition
 from raftmq.client.retry import OutcomeTracker
 from raftmq.core.consumer_groups import state_codec
 from raftmq.core.consumer_groups.group import ConsumerGroup

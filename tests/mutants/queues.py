@@ -8,10 +8,10 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
-from raftmq.client._queue import acknowledgements
-from raftmq.client._queue.key_ordering import SameKeySequence
-from raftmq.client.queue_message import Lease as Holding
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.queues import acknowledgements
+from raftmq.client.queues.key_ordering import SameKeySequence
+from raftmq.client.queues.message import Lease as Holding
+from raftmq.client.queues.message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
 from raftmq.common import grpc_status as status
 from raftmq.common.ids import LeaseId, Offset

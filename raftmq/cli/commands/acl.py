@@ -12,7 +12,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
+from raftmq.client.admin.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
 from raftmq.common.auth.roles import Role, rules_of
 
 app = typer.Typer(help="Manage access control lists (ACLs).", no_args_is_help=True)

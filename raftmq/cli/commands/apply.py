@@ -9,7 +9,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import Target, client_command
 from raftmq.client import Client
-from raftmq.client.plans import Plan
+from raftmq.client.admin.plans import Plan
 from raftmq.errors import RaftmqError, Unimplemented
 
 

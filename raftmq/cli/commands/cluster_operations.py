@@ -14,7 +14,7 @@ from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, clien
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.time_options import format_duration
 from raftmq.client import Client
-from raftmq.client.cluster import Cluster, GroupRecovery, RecoveryPlan
+from raftmq.client.admin.cluster import Cluster, GroupRecovery, RecoveryPlan
 from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
 from raftmq.config import Address
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented

@@ -8,7 +8,7 @@ import typer
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
-from raftmq.client.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
+from raftmq.client.admin.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
 from raftmq.health.assessment import format_duration, format_node_list
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)

@@ -27,9 +27,9 @@ from raftmq.cli.offset_options import (
 )
 from raftmq.cli.stdout_pipe import write_and_wait_for_reader
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
-from raftmq.client._consume.commits import CommitMode
-from raftmq.client.groups import AssignorName, GroupOptions
-from raftmq.client.queue import QueueMessage
+from raftmq.client.consuming.commits import CommitMode
+from raftmq.client.consuming.group_options import AssignorName, GroupOptions
+from raftmq.client.queues.worker import QueueMessage
 from raftmq.errors import OffsetOutOfRange, RaftmqError
 
 IDLE_NOTICE_AFTER_S = 5

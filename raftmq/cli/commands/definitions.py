@@ -12,7 +12,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
+from raftmq.client.net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.rpc_methods import DESCRIBE_CLUSTER
 from raftmq.core.metadata.feature_gates import NEW_CLUSTER

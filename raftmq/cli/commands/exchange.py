@@ -16,7 +16,7 @@ from raftmq.cli.exit_codes import CommandError, explain
 from raftmq.cli.input.options import HeaderOption, parse_headers
 from raftmq.cli.removal_prompts import confirm_if_counted
 from raftmq.client import Client
-from raftmq.client.exchanges import (
+from raftmq.client.admin.exchanges import (
     BindingDescription,
     ExchangeDescription,
     ExchangeKindName,

@@ -14,7 +14,7 @@ from raftmq.cli import output
 from raftmq.cli.amqp_formatting import queue_topic_name
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.client.monitoring import Explanation, Monitoring, NextStep, RecordTrace
+from raftmq.client.admin.monitoring import Explanation, Monitoring, NextStep, RecordTrace
 from raftmq.errors import RaftmqError
 
 if TYPE_CHECKING:

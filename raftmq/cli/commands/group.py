@@ -19,7 +19,7 @@ from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, p
 from raftmq.cli.removal_prompts import confirm_if_counted
 from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
-from raftmq.client.groups import GroupDescription, GroupSummary
+from raftmq.client.admin.groups import GroupDescription, GroupSummary
 from raftmq.errors import InvalidArgument, UnknownGroup, UnknownTopic
 
 app = typer.Typer(help="Manage consumer groups and their offsets.", no_args_is_help=True)

@@ -10,7 +10,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command
 from raftmq.cli.removal_prompts import confirm_if_removes
-from raftmq.client.policies import PolicyDescription
+from raftmq.client.admin.policies import PolicyDescription
 
 app = typer.Typer(
     help="Manage policies, which apply settings to all queues and exchanges whose names match a pattern.",

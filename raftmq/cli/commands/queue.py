@@ -46,9 +46,9 @@ from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, loo
 from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
 from raftmq.cli.time_options import format_timestamp, parse_time_option
 from raftmq.client import Client
-from raftmq.client.plans import Plan
-from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
-from raftmq.client.temporary_queues import TemporaryQueue
+from raftmq.client.admin.plans import Plan
+from raftmq.client.admin.queues import QueueCounts, QueueGroupDescription, QueueSettings
+from raftmq.client.admin.temporary_queues import TemporaryQueue
 from raftmq.errors import AlreadyExists, RaftmqError, UnknownQueueGroup, UnknownTopic
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, parse_stored_declaration
 from raftmq.settings import QUEUE_GROUP_SETTINGS

@@ -34,10 +34,10 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.line_splitter import argument_bytes
 from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
-from raftmq.client.publishing import REPLY_TO, header
-from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.queue_admin import PeekedMessage, ProcessedKey, SettledTokens, State
-from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.client.admin.queues import PeekedMessage, ProcessedKey, SettledTokens, State
+from raftmq.client.publishing.publisher import REPLY_TO, header
+from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.client.types import NewRecord
 
 ErrorOption = Annotated[

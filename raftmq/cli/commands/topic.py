@@ -31,8 +31,8 @@ from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, p
 from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import show_settings, with_topic_settings
 from raftmq.client import Client
-from raftmq.client.admin import NewTopic
-from raftmq.client.monitoring import TopicSize
+from raftmq.client.admin.monitoring import TopicSize
+from raftmq.client.admin.topics import NewTopic
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import format_replica_count

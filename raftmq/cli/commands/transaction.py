@@ -10,7 +10,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.cli.time_options import format_timestamp
-from raftmq.client.transaction_admin import TransactionState, TransactionSummary
+from raftmq.client.admin.transactions import TransactionState, TransactionSummary
 
 app = typer.Typer(help="List, describe and abort transactions.", no_args_is_help=True)
 

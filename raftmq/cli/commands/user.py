@@ -11,8 +11,8 @@ import typer
 from raftmq.cli import output, time_options
 from raftmq.cli.command_runner import JsonOption, Target, Work, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client._net.login import read_password
-from raftmq.client.access_rules import AccessKey
+from raftmq.client.admin.access_rules import AccessKey
+from raftmq.client.net.login import read_password
 from raftmq.errors import InvalidArgument
 
 app = typer.Typer(help="Manage users, passwords and access keys.", no_args_is_help=True)

@@ -12,7 +12,7 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command
 from raftmq.cli.removal_prompts import confirm_if_counted
 from raftmq.client import Client
-from raftmq.client.virtual_hosts import VirtualHostDescription
+from raftmq.client.admin.virtual_hosts import VirtualHostDescription
 
 app = typer.Typer(help="Manage AMQP virtual hosts.", no_args_is_help=True)
 

@@ -9,7 +9,7 @@ from raftmq.cli.duration_options import format_duration
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.push.worker import backoff_settings_of
 from raftmq.client import Client
-from raftmq.client.queue_admin import QueueGroupDescription
+from raftmq.client.admin.queues import QueueGroupDescription
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import UnknownQueueGroup
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common.secret_files import read_secret_file
 from raftmq.core.records.headers import ROUTING_KEY
 

@@ -17,8 +17,8 @@ from raftmq.cli.push.endpoint import Endpoint, PushResult
 from raftmq.cli.push.signing import AuthorizationFile, SigningSecrets, build_webhook_headers
 from raftmq.cli.push.throttle import Throttle
 from raftmq.client import Client
-from raftmq.client.queue_admin import QueueGroupDescription
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.admin.queues import QueueGroupDescription
+from raftmq.client.queues.message import QueueMessage
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.errors import RaftmqError
 

@@ -86,7 +86,7 @@ message that has moved through as many new topics, one for each pass, can be in 
 
 
 class BackupSource(Protocol):
-    """The interface for reading from the cluster that is backed up. ``raftmq.client.cluster.Backups`` implements it.
+    """The interface for reading from the cluster that is backed up. ``raftmq.client.Backups`` implements it.
     `node_id` 0 means any node."""
 
     async def log_end(self, group_id: int) -> int: ...

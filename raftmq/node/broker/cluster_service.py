@@ -2,7 +2,7 @@
 operations, such as draining a node, are in ``cluster_operations``.
 
 No node sees the whole cluster: with one link cut, three nodes have three different views. For a full picture, query
-each node, directly or through another, and merge the responses (``raftmq.client.cluster``).
+each node, directly or through another, and merge the responses (``raftmq.client.admin.cluster``).
 """
 
 from __future__ import annotations

@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.client._consume.membership import CoordinatorClient, Partition
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import Partition
+from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.common.rpc import AnyMethod
 from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownMember
 from raftmq.v1 import groups_pb2

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Literal, NamedTuple
 
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 
 Kind = Literal["ack", "release", "retry", "park", "extend"]
 """The calls that a worker can make for a message."""

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from grpc import aio
 
-from raftmq.client._net.connection import Address, NodeChannel
+from raftmq.client.net.connection import Address, NodeChannel
 from raftmq.common import rpc_methods
 from raftmq.common.tls.certificate_authority import Authority, CertificateUsage
 from raftmq.common.tls.client import Credentials

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client._net.login import log_in_with_password
+from raftmq.client.net.login import log_in_with_password
 from raftmq.common.tls.client import open_channel
 from raftmq.testing.cluster_launcher import configuration
 from raftmq.v1 import access_pb2_grpc

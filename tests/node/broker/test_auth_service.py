@@ -18,7 +18,7 @@ from grpc import aio
 
 import raftmq
 import raftmq.blocking
-from raftmq.client._net import login
+from raftmq.client.net import login
 from raftmq.common import rpc_methods
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.sessions import LIFETIME_S
@@ -128,8 +128,8 @@ async def test_bad_password_from_a_callback_fails_without_a_retry(node: Node) ->
 
 
 async def test_client_renews_its_login_token_before_it_expires(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftmq.client._net.login.RENEW_AGAIN_S", 0.0)
-    monkeypatch.setattr("raftmq.client._net.login.RENEWED_AT", 0.01 / LIFETIME_S)
+    monkeypatch.setattr("raftmq.client.net.login.RENEW_AGAIN_S", 0.0)
+    monkeypatch.setattr("raftmq.client.net.login.RENEWED_AT", 0.01 / LIFETIME_S)
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
     async with client(node, user="billing", password=PASSWORD) as billing:

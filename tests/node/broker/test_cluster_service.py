@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from raftmq.client._net import protobuf_conversion
+from raftmq.client.net import protobuf_conversion
 from raftmq.client.types import ClusterVersion, VersionHold
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import ANONYMOUS, Caller

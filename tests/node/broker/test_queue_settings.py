@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client import queue_admin
+from raftmq.client.admin import queues as queue_admin
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.queues.groups import settings_from_proto, settings_to_proto

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.client._net import receive_streams
-from raftmq.client._net.connection import Address, NodeChannel
+from raftmq.client.net import receive_streams
+from raftmq.client.net.connection import Address, NodeChannel
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueuePaused

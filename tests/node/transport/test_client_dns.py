@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 import pytest
 from grpc import ChannelConnectivity, aio
 
-from raftmq.client._net.connection import CHANNEL_OPTIONS
+from raftmq.client.net.connection import CHANNEL_OPTIONS
 
 pytestmark = pytest.mark.extended
 

@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftmq.client import Client
-from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.queue_admin import QueueCounts, QueueSettings
+from raftmq.client.admin.queues import QueueCounts, QueueSettings
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.common.ids import GroupId, LeaseId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.invariants import check_state_counts

@@ -6,8 +6,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client._consume.membership import CoordinatorClient
-from raftmq.client._net.router import Router
+from raftmq.client.net.coordinator import CoordinatorClient
+from raftmq.client.net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import (
     Outcome,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client._net.router import Router
-from raftmq.client.queue import QueueWorker, WorkerSettings
+from raftmq.client.net.router import Router
+from raftmq.client.queues.worker import QueueWorker, WorkerSettings
 from raftmq.client.retry import RetryPolicy
 from raftmq.v1 import queue_pb2
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client._net.router import ClusterClock, Router
-from raftmq.client._queue.acknowledgements import Settler
-from raftmq.client._queue.leases import LeasedDelivery
+from raftmq.client.net.router import ClusterClock, Router
+from raftmq.client.queues.acknowledgements import Settler
+from raftmq.client.queues.leases import LeasedDelivery
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import (
     RaftmqError,

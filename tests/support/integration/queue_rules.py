@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftmq.client import Client
-from raftmq.client.queue_admin import QueueCounts, QueueSettings
+from raftmq.client.admin.queues import QueueCounts, QueueSettings
 from raftmq.v1 import queue_pb2
 from tests.integration.workload import until
 from tests.support.rpc import METHODS

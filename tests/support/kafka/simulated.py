@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client.access_rules import AccessRule
+from raftmq.client.admin.access_rules import AccessRule
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import GroupId, Offset

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
 from raftmq.testing.sim.scenarios.scenario_generator import Plan, ScheduledFault
 from raftmq.testing.sim.workloads.queue_workload import TENDING, QueuePlan
 from tests.testing.sim.exhaustive_scenarios import small_plan

@@ -12,7 +12,7 @@ import pytest
 
 import raftmq
 from raftmq.client import Client
-from raftmq.client._queue.acknowledgements import Settler
+from raftmq.client.queues.acknowledgements import Settler
 from raftmq.errors import LeaseExpired
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import queue_pb2

@@ -17,8 +17,8 @@ from raftmq.cli.command_runner import TLS_VARIABLE
 from raftmq.cli.commands.bench.load_processes import client_certificate
 from raftmq.cli.commands.bench.machine_baseline import OPTIONS
 from raftmq.client import Client
-from raftmq.client._net.connection import NodeChannel, parse_addresses
-from raftmq.client._net.login import Metadata, create_session
+from raftmq.client.net.connection import NodeChannel, parse_addresses
+from raftmq.client.net.login import Metadata, create_session
 from raftmq.common import rpc_methods
 from raftmq.common.tls.client import Credentials, open_channel
 from raftmq.v1 import broker_pb2

@@ -24,7 +24,7 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import format_count
 from raftmq.client import Acks, TopicDescription
-from raftmq.client.queue_admin import QueueCounts
+from raftmq.client.admin.queues import QueueCounts
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing import statistics
 from raftmq.testing.charts import Line, Panel

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from raftmq.cli.commands.rabbitmq.topology_import import AT_ONCE, ImportResult
 from raftmq.client import Client
-from raftmq.client.access_rules import AccessRule, AccessRules, from_rule, to_rule
+from raftmq.client.admin.access_rules import AccessRule, AccessRules, from_rule, to_rule
 from raftmq.errors import AlreadyExists, PermissionDenied, PreconditionFailed
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, PlannedUser
 from raftmq.server.definitions.rabbitmq.purge_permission import drop_unsafe_purge_rules

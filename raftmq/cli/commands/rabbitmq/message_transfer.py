@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from raftmq.cli.commands.rabbitmq.amqp_consumer import PREFETCH, SILENCE_S, SourceDelivery, SourceQueueConsumer
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.client import NewRecord
-from raftmq.client.producer import Producer
+from raftmq.client.producing.producer import Producer
 from raftmq.client.types import RecordReceipt
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX

@@ -17,8 +17,8 @@ from typing import Any, cast
 from raftmq.cli.commands.rabbitmq.policy_import import deletes_messages, import_policies
 from raftmq.cli.commands.rabbitmq.vhost_selection import default_queue_types
 from raftmq.client import Client
-from raftmq.client.admin import NewTopic
-from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.client.admin.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.client.admin.topics import NewTopic
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client import Client, GroupConsumer
-from raftmq.client._consume.membership import Partition
-from raftmq.client.groups import CommittedOffset
+from raftmq.client.admin.groups import CommittedOffset
+from raftmq.client.consuming.membership import Partition
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.testing.chaos.experiment import ConsumerGroup
 from raftmq.testing.chaos.workloads.shared_state import LoadContext, lag_of

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
 from raftmq.testing.chaos.experiment import KafkaClients
 from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, LoadContext, decode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 from raftmq.client import Client, NewRecord
-from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
+from raftmq.client.queues.worker import QueueMessage, QueueWorker
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.chaos.experiment import WorkQueue

@@ -10,10 +10,10 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from raftmq.client._net.protobuf_conversion import to_duration
-from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.queue_message import QueueMessage
-from raftmq.client.transactions import Transaction
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.net.protobuf_conversion import to_duration
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.producer import Producer
-from raftmq.client.transactions import Transaction
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.producing.producer import Producer
+from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.clients.producer import Abort, track_send

@@ -9,8 +9,8 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.client._consume.commits import CommitMode
-from raftmq.client.groups import AssignorName
+from raftmq.client.consuming.commits import CommitMode
+from raftmq.client.consuming.group_options import AssignorName
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan

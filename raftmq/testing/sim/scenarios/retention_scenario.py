@@ -14,7 +14,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset, Term
 from raftmq.core.metadata import events

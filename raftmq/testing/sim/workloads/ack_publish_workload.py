@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.client.queue import QueueWorker
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.types import Acks, BatchReceipt, NewRecord, RecordReceipt
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import RaftmqError

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from raftmq.client._consume.membership import Partition as Position
-from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.membership import Partition as Position
 from raftmq.client.types import ConsumedRecord
 from raftmq.common.rpc import AnyMethod
 from raftmq.core.consumer_groups.types import TopicPartition

@@ -15,8 +15,8 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client._net.connection import Address, CallSize, ConnectionPool
 from raftmq.client.client import Client
+from raftmq.client.net.connection import Address, CallSize, ConnectionPool
 from raftmq.client.retry import RetryPolicy
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import NodeId

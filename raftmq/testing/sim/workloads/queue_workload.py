@@ -16,9 +16,9 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from raftmq.client.queue import QueueWorker
-from raftmq.client.queue_admin import QueueSettings
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.admin.queues import QueueSettings
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.types import ConsumedRecord
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import RaftmqError

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
 
-from raftmq.client._net import protobuf_conversion
+from raftmq.client.net import protobuf_conversion
 from raftmq.client.types import Acks, ConsumedRecord, NewRecord, PartitionOffsets, RecordReceipt
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen

@@ -13,7 +13,7 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client._net import protobuf_conversion
+from raftmq.client.net import protobuf_conversion
 from raftmq.client.types import Acks, RecordReceipt
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.admin.queues import QueueSettings
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import AnyMethod
 from raftmq.errors import RaftmqError

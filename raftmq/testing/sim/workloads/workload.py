@@ -13,7 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftmq.client.client import Client
-from raftmq.client.producer import Producer
+from raftmq.client.producing.producer import Producer
 from raftmq.client.types import Acks
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, Outcome, RaftmqError

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from raftmq.client._net.connection import Address, CallSize, ConnectionPool, NodeChannel
-from raftmq.client._net.receive_streams import ReceiveStreams
-from raftmq.client._produce.produce_stream import Abandon, Done
 from raftmq.client.client import Client
+from raftmq.client.net.connection import Address, CallSize, ConnectionPool, NodeChannel
+from raftmq.client.net.produce_stream import Abandon, Done
+from raftmq.client.net.receive_streams import ReceiveStreams
 from raftmq.client.retry import RetryPolicy
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import NodeId

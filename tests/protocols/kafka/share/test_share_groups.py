@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftmq.client.access_rules import AccessRule
+from raftmq.client.admin.access_rules import AccessRule
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata import share_groups

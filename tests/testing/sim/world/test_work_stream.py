@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.client._net.receive_streams import IDLE_S
+from raftmq.client.net.receive_streams import IDLE_S
 from raftmq.client.types import NewRecord
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId

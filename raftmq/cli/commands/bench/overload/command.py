@@ -24,7 +24,7 @@ from raftmq.cli.commands.bench.overload.scenarios import Scenario, skip_reason
 from raftmq.cli.commands.bench.target_cluster import new_folder
 from raftmq.cli.commands.rabbitmq import amqp_consumer
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client._net.connection import parse_addresses
+from raftmq.client.net.connection import parse_addresses
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.testing.load.client import Protocol
 from raftmq.testing.load.connections.base import Address

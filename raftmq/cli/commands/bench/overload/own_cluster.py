@@ -15,7 +15,7 @@ from raftmq.cli.commands.bench.target_cluster import SETTLE_SECONDS
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client, ReplicaDescription, TopicDescription, connect
-from raftmq.client.queue_admin import State
+from raftmq.client.admin.queues import State
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits

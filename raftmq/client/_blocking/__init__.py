@@ -1,1 +1,0 @@
-"""This private package has the building blocks of the blocking client."""

@@ -1,1 +1,0 @@
-"""This private package implements fetching, group membership and offset commits for consumers."""

@@ -1,1 +1,0 @@
-"""This private package implements connections, authentication, routing to leaders and event loop helpers."""

@@ -1,1 +1,0 @@
-"""This private package batches, sends and retries the records of a producer."""

@@ -1,0 +1,1 @@
+"""The administration APIs, such as ``client.admin`` and ``client.groups``."""

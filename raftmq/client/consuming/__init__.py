@@ -1,0 +1,1 @@
+"""The readers of a log: consumers, members of consumer groups, and tables."""

@@ -1,0 +1,35 @@
+"""Provides the consumers for applications that use OpenTelemetry. The plain classes have no tracing overhead at all."""
+
+from __future__ import annotations
+
+from time import time_ns
+
+from raftmq.client.consuming.commits import OwnedPartition
+from raftmq.client.consuming.consumer import Consumer
+from raftmq.client.consuming.fetcher import FetchedBatch, PartitionFetcher
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.tracing import (
+    require_tracing,
+)
+
+
+class TracedConsumer(Consumer):
+    """A consumer that creates one "receive" span per fetched batch."""
+
+    async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
+        began_ns = time_ns()
+        fetcher, batch = await super()._next_batch()
+        if not require_tracing().is_idle():
+            records = tuple(batch.records)
+            batch.records = iter(records)
+            require_tracing().received(records, "", began_ns)
+        return fetcher, batch
+
+
+class TracedGroupConsumer(GroupConsumer):
+    """A group consumer that creates one "receive" span per fetched batch."""
+
+    def _note_returned(self, owned: OwnedPartition, after: int) -> None:
+        if owned.batch is not None and len(owned.pending) == len(owned.batch.records):
+            require_tracing().received(owned.batch.records, self.group, time_ns())
+        super()._note_returned(owned, after)

@@ -1,0 +1,1 @@
+"""Connections, logins, cached metadata and the routing of requests to nodes."""

@@ -1,0 +1,1 @@
+"""The producer, which batches records and sends them to their partitions."""

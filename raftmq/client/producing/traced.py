@@ -1,0 +1,187 @@
+"""Provides the producer for applications that use OpenTelemetry. The plain class has no tracing overhead at all."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftmq.client.producing.producer import Producer
+from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records
+from raftmq.client.tracing import (
+    Tracing,
+    append_trace_headers,
+    record_attributes,
+    require_tracing,
+    with_headers,
+)
+from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
+from raftmq.errors import MessageTooLarge
+
+if TYPE_CHECKING:
+    from opentelemetry.context import Context
+
+
+FIELD_BYTES = 16
+"""The maximum encoding overhead of a header, in bytes."""
+
+
+class _SendSpan:
+    """A tracing span for sending records. Records with the same parent span share it until one of them is acknowledged.
+
+    These records have identical headers, which are built once and compress well.
+    """
+
+    def __init__(self, tracing: Tracing, topic: str, context: Context) -> None:
+        self.context = context
+        self.is_open = True
+        self._tracing = tracing
+        self._topic = topic
+        self._span = tracing.start("send", topic, "PRODUCER", {})
+        self.headers = tracing.headers(tracing.trace.set_span_in_context(self._span))
+        self._in_flight = 0
+        self._count = 0
+        self._partitions: set[int] = set()
+
+    def begin(self, count: int = 1) -> None:
+        self._in_flight += 1
+        self._count += count
+
+    def end(self, error: BaseException | None) -> None:
+        self.is_open = False
+        self._in_flight -= 1
+        if error is not None:
+            self._tracing.fail(self._span, error)
+        if self._in_flight:
+            return
+        if self._count > 1:
+            self._span.set_attribute("messaging.batch.message_count", self._count)
+        if len(self._partitions) == 1:
+            self._span.set_attribute("messaging.destination.partition.id", str(*self._partitions))
+        self._span.end()
+
+    @contextmanager
+    def record_enqueue_errors(self) -> Iterator[None]:
+        """Wrap a block that enqueues records. If it raises, the records are not sent and the span records the error."""
+        try:
+            yield
+        except BaseException as error:
+            self.end(error)
+            raise
+
+    def track_receipt[Receipt: (RecordReceipt, BatchReceipt)](
+        self, receipt: asyncio.Future[Receipt]
+    ) -> asyncio.Future[Receipt]:
+        """Register the future of a record's acknowledgement with this span, which ends once all such futures complete.
+        Return the same future.
+        """
+        receipt.add_done_callback(self._on_receipt)
+        return receipt
+
+    def _on_receipt[Receipt: (RecordReceipt, BatchReceipt)](self, future: asyncio.Future[Receipt]) -> None:
+        error = None if future.cancelled() else future.exception()
+        if error is None and not future.cancelled():
+            receipt = future.result()
+            self._partitions.add(receipt.partition)
+            if self._count == 1 and isinstance(receipt, RecordReceipt) and receipt.offset is not None:
+                self._span.set_attributes(record_attributes(self._topic, receipt.partition, receipt.offset))
+        self.end(error)
+
+
+class TracedProducer(Producer):
+    """A producer that adds the context of the sending span to each record."""
+
+    _send_span: _SendSpan | None = None
+
+    async def enqueue(
+        self,
+        value: bytes | None,
+        key: bytes | None = None,
+        partition: int | None = None,
+        headers: Headers = (),
+        timestamp_ms: int | None = None,
+        **schedule: Any,
+    ) -> asyncio.Future[RecordReceipt]:
+        put = partial(super().enqueue, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
+        if (send_span := self._begin_send_span()) is None:
+            return await put(headers=headers)
+        with send_span.record_enqueue_errors():
+            try:
+                receipt = await put(headers=append_trace_headers(headers, send_span.headers))
+            except MessageTooLarge:
+                receipt = await put(headers=headers)  # it may fit the limits without the trace headers
+        return send_span.track_receipt(receipt)
+
+    def send_nowait(
+        self,
+        value: bytes | None,
+        key: bytes | None = None,
+        partition: int | None = None,
+        headers: Headers = (),
+        timestamp_ms: int | None = None,
+        **schedule: Any,
+    ) -> asyncio.Future[RecordReceipt]:
+        put = partial(super().send_nowait, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
+        if (send_span := self._begin_send_span()) is None:
+            return put(headers=headers)
+        with send_span.record_enqueue_errors():
+            try:
+                receipt = put(headers=append_trace_headers(headers, send_span.headers))
+            except MessageTooLarge:
+                receipt = put(headers=headers)
+        return send_span.track_receipt(receipt)
+
+    async def enqueue_batch(
+        self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
+    ) -> asyncio.Future[BatchReceipt]:
+        put = partial(super().enqueue_batch, partition=partition, expected_offset=expected_offset)
+        if (send_span := self._begin_send_span(len(records))) is None:
+            return await put(records)
+        with send_span.record_enqueue_errors():
+            try:
+                receipt = await put(self._with_trace_headers(records, send_span.headers))
+            except MessageTooLarge:
+                receipt = await put(records)
+        return send_span.track_receipt(receipt)
+
+    async def _enqueue_in_trace_context(
+        self, context: object, /, *record: Any, **schedule: Any
+    ) -> asyncio.Future[RecordReceipt]:
+        attach: Any = require_tracing().context.attach
+        token = attach(context)
+        try:
+            return await self.enqueue(*record, **schedule)
+        finally:
+            require_tracing().context.detach(token)
+
+    def _capture_trace_context(self) -> object:
+        return require_tracing().context.get_current()
+
+    def _begin_send_span(self, count: int = 1) -> _SendSpan | None:
+        """Return the span for `count` more records, or None if there is nothing to trace."""
+        tracing = require_tracing()
+        if tracing.is_idle():
+            return None
+        send_span = self._send_span
+        context = tracing.context.get_current()
+        if send_span is None or not send_span.is_open or send_span.context is not context:
+            send_span = _SendSpan(tracing, self.topic, context)
+            # Without an enclosing span, records are unrelated, so each starts its own trace.
+            is_shared = tracing.trace.get_current_span(context).get_span_context().is_valid
+            self._send_span = send_span if is_shared else None
+        send_span.begin(count)
+        return send_span
+
+    def _with_trace_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
+        """Return the records with the trace headers `more` added, or unchanged if the batch would then be too large."""
+        check_are_records(records)
+        traced = with_headers(records, more)
+        return traced if sum(map(_max_encoded_size, traced)) <= self._max_record_bytes else records
+
+
+def _max_encoded_size(record: NewRecord) -> int:
+    """Return an upper bound on the record's encoded size in bytes."""
+    headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in record.headers)
+    return len(record.value or b"") + len(record.key or b"") + headers + RECORD_BYTES + FIELD_BYTES

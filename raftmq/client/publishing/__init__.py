@@ -1,0 +1,1 @@
+"""Sending without a producer: publishing to exchanges, message ids and request-reply."""

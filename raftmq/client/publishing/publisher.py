@@ -1,0 +1,487 @@
+"""Publishes records to exchanges, and implements request-reply.
+
+A publish to several topics is not atomic, so every publish has a message id. The client retries until every topic has
+the records or the timeout expires, and each attempt appends only to the topics that lack them.
+
+Request-reply uses ordinary topics and two headers::
+
+    requester ── raftmq-reply-to: replies, raftmq-correlation-id: 7f.. ──> topic or exchange ──> responder
+              <───────────────────── topic "replies", raftmq-correlation-id: 7f.. ──────────────────┘
+
+This is a convention between clients, and the broker is unaware of it. Requests and replies are stored, ordered and
+replicated like any other record. Several requesters can share a reply topic, because each skips the others' replies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Protocol, Self
+from uuid import uuid4
+
+from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
+from raftmq.client.consuming.consumer import Consumer
+from raftmq.client.consuming.fetcher import FetchSettings
+from raftmq.client.net import protobuf_conversion
+from raftmq.client.net.event_loop import LoopAffinity
+from raftmq.client.net.protobuf_conversion import validating_constructor
+from raftmq.client.net.router import HasHeader, Router
+from raftmq.client.producing.record_encoding import check_acks, record_to_proto
+from raftmq.client.retry import may_retry_read
+from raftmq.client.tracing import trace_send, with_context
+from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.rpc import Method
+from raftmq.core.records.batch import generated_id
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable
+from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
+
+ATTEMPT_TIMEOUT_MS = 10_000
+ROUTING_KEY = "raftmq-routing-key"
+"""The header that holds the routing key with which a record was published."""
+
+
+def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
+    """Return the record with the routing key added as a header, so that consumers can see it. The client must add it,
+    because nodes store records unchanged.
+    """
+    if not routing_key or not isinstance(record, NewRecord):  # `record_to_proto` raises the error
+        return record
+    return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])
+
+
+def raise_failure(published: Published) -> None:
+    """Raise the first error if publishing to any topic failed. Its metadata lists the topics that failed and
+    succeeded.
+    """
+    if not published.failed:
+        return
+    error = published.failed[0].error
+    assert error is not None
+    taken = [topic.topic for topic in published.topics if topic.error is None]
+    error.metadata |= {
+        "message_id": published.message_id,
+        "failed": ",".join(topic.topic for topic in published.failed),
+        "appended": ",".join(taken),
+    }
+    if taken or any(topic.receipts for topic in published.failed):
+        error.outcome = Outcome.UNKNOWN  # the outcome of the whole publish
+    raise error
+
+
+class _IdempotentRetrier:
+    """Retries a request even if an earlier attempt may have been applied, which is safe because the broker deduplicates
+    it by message id.
+    """
+
+    def __init__(self, router: Router, timeout_ms: int) -> None:
+        self._router = router
+        self._timeout_ms = timeout_ms
+        self._loop = asyncio.get_running_loop()
+        self._began = self._loop.time()
+        self._count = 0
+        self.outcome = Outcome.NOT_APPLIED
+        """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
+
+    async def run_with_retries[Result](self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+        """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
+        return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
+
+    async def send_once[Reply: HasHeader](self, method: Method[Any, Reply], request: Any) -> Reply:
+        """Send the request to one node, without retries."""
+        self._count += 1
+        spent_ms = int((self._loop.time() - self._began) * 1000)
+        left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
+        request.timeout.FromMilliseconds(left_ms)
+        return await self._router.send_to_any_node(method, request, timeout_ms=left_ms, judge=lambda _: False)
+
+    def note_failure(self, error: RaftmqError) -> None:
+        """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
+        if error.outcome is not Outcome.NOT_APPLIED:
+            self.outcome = Outcome.UNKNOWN
+        if error.outcome is not Outcome.APPLIED:
+            error.outcome = self.outcome
+
+    def receipt(self, wire: types_pb2.Receipt) -> BatchReceipt:
+        latency_us = int((self._loop.time() - self._began) * 1_000_000)
+        return protobuf_conversion.receipt(wire, latency_us=latency_us, attempts=self._count)
+
+
+class _ExchangePublish:
+    """Tracks one publish to an exchange across retries, and keeps the best result for each destination topic."""
+
+    def __init__(self, attempts: _IdempotentRetrier, request: exchanges_pb2.PublishRequest) -> None:
+        self._retrier = attempts
+        self._request = request
+        self._receipts_by_topic: dict[str, TopicReceipt] = {}
+        self._has_response = False
+
+    async def run(self) -> Published:
+        try:
+            await self._retrier.run_with_retries(self._attempt)
+        except RaftmqError:
+            if not self._has_response:
+                raise
+        for topic in self._receipts_by_topic.values():
+            # If any attempt got no response, before or after the one that did, no topic's error may say NOT_APPLIED.
+            if topic.error is not None and topic.error.outcome is Outcome.NOT_APPLIED:
+                topic.error.outcome = self._retrier.outcome
+        return Published(self._request.message_id, tuple(self._receipts_by_topic.values()))
+
+    async def _attempt(self) -> None:
+        """Make one attempt to publish. Raises the first retriable error."""
+        try:
+            response = await self._retrier.send_once(rpc_methods.PUBLISH, self._request)
+        except RaftmqError as error:
+            self._retrier.note_failure(error)
+            raise
+        self._has_response = True
+        for result in response.results:
+            before = self._receipts_by_topic.get(result.topic)
+            if before is None or before.error is not None:
+                self._receipts_by_topic[result.topic] = self._to_topic_receipt(result, before)
+        for topic in self._receipts_by_topic.values():
+            if topic.error is not None and topic.error.retriable:
+                raise topic.error
+
+    def _to_topic_receipt(self, result: exchanges_pb2.TopicResult, before: TopicReceipt | None) -> TopicReceipt:
+        receipts = tuple(self._retrier.receipt(part.receipt) for part in result.partitions if part.HasField("receipt"))
+        if not result.HasField("error"):
+            return TopicReceipt(result.topic, receipts, None)
+        error = grpc_status.from_message(result.error)
+        earlier = None if before is None else before.error
+        if error.outcome is Outcome.NOT_APPLIED and earlier is not None and earlier.outcome is not error.outcome:
+            error.outcome = Outcome.UNKNOWN  # an earlier attempt may have been applied
+        return TopicReceipt(result.topic, receipts or (() if before is None else before.receipts), error)
+
+
+REPLY_TO = "raftmq-reply-to"
+"""The request header that names the topic for the reply."""
+CORRELATION_ID = "raftmq-correlation-id"
+"""The header that matches a reply to its request. Both have the same value."""
+
+_READING = FetchSettings(prefetch_bytes=1024 * 1024, on_trimmed="earliest")
+"""Replies that are removed before they are read are skipped, because no request is waiting for them any more."""
+
+
+class Request(Protocol):
+    """A consumed record or a queue message that can be replied to."""
+
+    @property
+    def headers(self) -> Sequence[tuple[str, bytes]]: ...
+
+
+def header(record: Request, name: str) -> bytes | None:
+    """Return the value of the first header with this name, or None if the record has none."""
+    return next((value for header_name, value in record.headers if header_name == name), None)
+
+
+def reply_record(request: Request, value: bytes | None, headers: Headers) -> tuple[str, NewRecord]:
+    """Return the topic and the record of the reply to `request`. Raises InvalidArgument if it expects no reply."""
+    reply_to = header(request, REPLY_TO)
+    if not reply_to:
+        raise InvalidArgument(
+            f"the record has no {REPLY_TO} header, so there is nowhere to send a reply", field="record"
+        )
+    correlation_id = header(request, CORRELATION_ID)
+    correlation = [] if correlation_id is None else [(CORRELATION_ID, correlation_id)]
+    # The correlation id is also the key, which spreads replies over the partitions.
+    return reply_to.decode(), NewRecord(value, correlation_id, [*with_context(headers), *correlation])
+
+
+class Requester:
+    """Sends concurrent requests, and reads their replies from one topic. Create it with `Client.requester`."""
+
+    def __init__(self, reply_to: str, client: PublishingClient) -> None:
+        self.reply_to = reply_to
+        # Read from the current end of the topic, which is determined before the first request is sent.
+        self._consumer = Consumer(reply_to, client._router, _READING, partitions=None, start="latest", until=None)
+        self._client = client
+        self._pending_replies: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
+        self._reply_reader_task: asyncio.Task[None] | None = None
+        self._failure: RaftmqError | None = None
+        self._loop_affinity = LoopAffinity("the requester")
+
+    async def request(
+        self,
+        value: bytes | None,
+        *,
+        topic: str = "",
+        exchange: str = "",
+        routing_key: str = "",
+        key: bytes | None = None,
+        headers: Headers = (),
+        timeout_ms: int = 30_000,
+    ) -> ConsumedRecord:
+        """Send a request to a topic or an exchange, and return the first reply.
+
+        The request is an ordinary record that stays in the topic, so it may still be processed after this call times
+        out. Calling again sends a second request.
+
+        Raises Unroutable if an exchange routes to no topic, DeadlineExceeded (outcome UNKNOWN) if no reply arrives, and
+        any error from sending or reading.
+        """
+        if bool(topic) == bool(exchange):
+            raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
+        self._loop_affinity.check()
+        assert self._reply_reader_task is not None
+        if self._reply_reader_task.done():
+            raise self._closed_error()
+        correlation_id = uuid4().hex
+        message_id = generated_id(correlation_id)
+        reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
+        record = NewRecord(value, key, [*with_context(headers), *reply_headers])
+        reply: asyncio.Future[ConsumedRecord] = asyncio.get_running_loop().create_future()
+        self._pending_replies[correlation_id.encode()] = reply
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                if topic:
+                    await self._client.send_once(topic, [record], message_id=message_id, timeout_ms=timeout_ms)
+                else:
+                    await self._client.publish_batch(
+                        exchange,
+                        [record],
+                        routing_key=routing_key,
+                        headers=record.headers,
+                        mandatory=True,
+                        message_id=message_id,
+                        timeout_ms=timeout_ms,
+                    )
+                return await reply
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"no reply in topic {self.reply_to} within {timeout_ms} ms", outcome=Outcome.UNKNOWN
+            ) from None
+        finally:
+            del self._pending_replies[correlation_id.encode()]
+            reply.cancel()
+
+    async def __aenter__(self) -> Self:
+        await self._consumer.__aenter__()
+        self._reply_reader_task = asyncio.create_task(self._read(), name="raftmq-replies")
+        self._loop_affinity.bind_to_running_loop()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._reply_reader_task is not None
+        self._reply_reader_task.cancel()
+        await asyncio.wait({self._reply_reader_task})
+        await self._consumer.close()
+
+    async def _read(self) -> None:
+        try:
+            async for record in self._consumer:
+                waiting = self._pending_replies.get(header(record, CORRELATION_ID) or b"")
+                if waiting is not None and not waiting.done():
+                    waiting.set_result(record)
+        except RaftmqError as error:
+            self._failure = error
+        finally:
+            for waiting in self._pending_replies.values():
+                if not waiting.done():
+                    waiting.set_exception(self._closed_error())
+
+    def _closed_error(self) -> RaftmqError:
+        reason = "the requester is closed" if self._failure is None else self._failure.message
+        return Unavailable(f"no more replies are read from topic {self.reply_to}: {reason}", outcome=Outcome.UNKNOWN)
+
+
+class PublishingClient:
+    """The methods of `Client` that send records without a producer."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self.exchanges = Exchanges(router)
+        """Manages exchanges and bindings."""
+
+    async def send_once(
+        self,
+        topic: str,
+        records: Sequence[NewRecord],
+        *,
+        message_id: str,
+        partition: int | None = None,
+        acks: Acks = Acks.ALL,
+        timeout_ms: int = 30_000,
+    ) -> tuple[BatchReceipt, ...]:
+        """Append `records`, deduplicated by `message_id`, and return a receipt for each partition.
+
+        This is for applications that keep no state between runs. Repeating the call with the same records and id, from
+        any process, returns the original receipts with `duplicate` set. Partitions remember ids within the topic's
+        ``message_id_window_ms``. A `Producer` needs no such ids.
+
+        Records go to the partitions of their keys. All records without a key go to `partition`, or to one derived from
+        the id. A call takes up to 10,000 records. Each partition appends its records atomically, but some partitions
+        may fail while others succeed.
+
+        Raises InvalidArgument for ``message_id`` if the id was used for different records. After `timeout_ms`, the last
+        error is raised, and you should repeat the call.
+        """
+        if not message_id:
+            raise InvalidArgument("is required", field="message_id")
+        check_acks(acks)
+        request = validating_constructor(broker_pb2.ProduceRequest)(
+            topic=topic,
+            partition=partition,
+            records=[record_to_proto(record, self._router.metadata.clock) for record in records],
+            acks=acks.value,
+            message_id=message_id,
+        )
+        attempts = _IdempotentRetrier(self._router, timeout_ms)
+        reason: RaftmqError | None = None
+
+        async def attempt() -> tuple[BatchReceipt, ...]:
+            nonlocal reason
+            try:
+                receipts = _receipts_or_raise(await attempts.send_once(rpc_methods.PRODUCE, request))
+            except RaftmqError as error:
+                attempts.note_failure(error)
+                reason = error if reason is None or not isinstance(error, DeadlineExceeded) else reason
+                raise
+            return tuple(map(attempts.receipt, receipts))
+
+        try:
+            with trace_send(topic, records, message_id=message_id):
+                return await attempts.run_with_retries(attempt)
+        except DeadlineExceeded as error:
+            if reason is None or error.outcome is Outcome.APPLIED:
+                raise
+            # The last attempt ran out of time, so the error of an earlier attempt is more useful.
+            reason.outcome = attempts.outcome
+            raise reason from None
+
+    async def publish(
+        self,
+        exchange: str,
+        value: bytes | None,
+        *,
+        key: bytes | None = None,
+        routing_key: str = "",
+        headers: Headers = (),
+        deliver_at_ms: int = 0,
+        deliver_after_ms: int = 0,
+        expires_at_ms: int = 0,
+        priority: int = 0,
+        mandatory: bool = True,
+        acks: Acks = Acks.ALL,
+        message_id: str = "",
+        raise_errors: bool = True,
+        timeout_ms: int = 30_000,
+    ) -> Published:
+        """Publish a record to every topic that `exchange` routes it to.
+
+        The exchange can route by `headers`, which the record keeps. Consumers find the routing key in the header
+        ``raftmq-routing-key``. See `publish_batch` for the guarantees, and `Producer.send` for the delivery options.
+        """
+        record = NewRecord(value, key, headers, None, deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
+        return await self.publish_batch(
+            exchange,
+            [record],
+            routing_key=routing_key,
+            headers=headers,
+            mandatory=mandatory,
+            acks=acks,
+            message_id=message_id,
+            raise_errors=raise_errors,
+            timeout_ms=timeout_ms,
+        )
+
+    async def publish_batch(
+        self,
+        exchange: str,
+        records: Sequence[NewRecord],
+        *,
+        routing_key: str = "",
+        headers: Headers | Mapping[str, bytes] = (),
+        mandatory: bool = True,
+        acks: Acks = Acks.ALL,
+        message_id: str = "",
+        raise_errors: bool = True,
+        timeout_ms: int = 30_000,
+    ) -> Published:
+        """Publish up to 10,000 records to every topic that `exchange` routes them to, and return each topic's result.
+
+        A publish is not atomic: each topic accepts or rejects the records independently. Retriable failures are retried
+        until `timeout_ms` under the same message id, so no topic gets duplicates. Another call with the same
+        `message_id` resumes where this one stopped.
+
+        - routing_key, headers: the values that exchanges route by. `headers` are not added to the records, but the
+          routing key is, as the header ``raftmq-routing-key``.
+        - mandatory: raise Unroutable if no binding matches. If False, the records are then discarded, and the result
+          has no topics.
+        - raise_errors: if any topic fails, raise the first error, with ``failed`` and ``appended`` in its metadata. If
+          False, check the result's ``failed``.
+
+        Raises UnknownExchange, InvalidArgument naming the field, and the last error if no node responded.
+        """
+        check_acks(acks)
+        if not isinstance(routing_key, str):
+            raise InvalidArgument(f"must be a str, not {type(routing_key).__name__}", field="routing_key")
+        clock = self._router.metadata.clock
+        with trace_send(exchange, records, message_id=message_id) as sent:
+            request = exchanges_pb2.PublishRequest(
+                exchange=exchange,
+                routing_key=routing_key,
+                headers=wire_headers(headers),
+                records=[record_to_proto(with_routing_key(record, routing_key), clock) for record in sent],
+                mandatory=mandatory,
+                acks=acks.value,
+                message_id=message_id or generated_id(uuid4().hex),
+                min_metadata_version=self.exchanges.version,
+                always_return_results=True,
+            )
+            published = await _ExchangePublish(_IdempotentRetrier(self._router, timeout_ms), request).run()
+            if raise_errors:
+                raise_failure(published)
+        return published
+
+    def requester(self, reply_to: str) -> Requester:
+        """Create a requester that receives its replies on the topic `reply_to`. See `Requester.request`."""
+        return Requester(reply_to, self)
+
+    async def request(
+        self,
+        value: bytes | None,
+        *,
+        reply_to: str,
+        topic: str = "",
+        exchange: str = "",
+        routing_key: str = "",
+        key: bytes | None = None,
+        headers: Headers = (),
+        timeout_ms: int = 30_000,
+    ) -> ConsumedRecord:
+        """Send one request, and return the reply. See `Requester.request`. For many requests, open a `requester`."""
+        async with self.requester(reply_to) as requester:
+            return await requester.request(
+                value,
+                topic=topic,
+                exchange=exchange,
+                routing_key=routing_key,
+                key=key,
+                headers=headers,
+                timeout_ms=timeout_ms,
+            )
+
+    async def reply(
+        self, request: Request, value: bytes | None, *, headers: Headers = (), timeout_ms: int = 30_000
+    ) -> BatchReceipt:
+        """Reply to a consumed record or a queue message, on the topic in its ``raftmq-reply-to`` header.
+
+        Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
+        """
+        topic, record = reply_record(request, value, headers)
+        [receipt] = await self.send_once(topic, [record], message_id=generated_id(uuid4().hex), timeout_ms=timeout_ms)
+        return receipt
+
+
+def _receipts_or_raise(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
+    """Return the receipt of each partition, or raise the error of the first partition that rejected its records."""
+    if not response.results:
+        return [response.receipt]
+    for result in response.results:
+        if result.HasField("error"):
+            error = grpc_status.from_message(result.error)
+            error.outcome = Outcome.UNKNOWN  # for the whole call, since other partitions stored their records
+            raise error
+    return [result.receipt for result in response.results]

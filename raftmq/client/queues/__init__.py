@@ -1,0 +1,1 @@
+"""The queue worker, with its prefetching, leases, acknowledgements and handlers."""

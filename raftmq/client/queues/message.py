@@ -1,0 +1,466 @@
+"""Provides `QueueMessage`, a message that a queue consumer has received and must acknowledge."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from functools import wraps
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
+
+from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling
+from raftmq.client.queues.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
+from raftmq.client.queues.leases import Lease as Lease
+from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
+from raftmq.client.tracing import processing, trace_send, with_work
+from raftmq.client.types import Acks, BatchReceipt, NewRecord
+from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
+from raftmq.v1 import queue_pb2
+
+LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
+"""The broker's limits on a lease. A worker that assumed a longer lease would keep processing a message that another
+worker has.
+"""
+
+RETURNS_MAX = 10
+"""After this many deliveries without a failure, a cancelled handler counts as a failure. See
+`QueueMessage._return_to_queue`.
+"""
+
+P = ParamSpec("P")
+R = TypeVar("R")
+SettleMethod = Callable[Concatenate["QueueMessage", P], Coroutine[Any, Any, R]]
+
+
+class MessageOwner(Protocol):
+    """The operations that a message needs from the worker that leased it."""
+
+    topic: str
+    group: str
+    _leases: LeaseRenewer
+
+    def _settler(self, partition: int) -> Settler: ...
+    def _forget(self, delivery: LeasedDelivery) -> None: ...
+    def _on_message_abandoned(self, delivery: LeasedDelivery) -> None: ...
+
+
+class KeyOrder(Protocol):
+    """Keeps messages with the same key in order when they are leased together. `SameKeySequence` implements it."""
+
+    is_broken: bool
+
+    def deliver_next(self) -> None: ...
+    def end(self) -> None: ...
+    async def wait_for_earlier_acks(self) -> None: ...
+    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
+
+
+def _remember_settlement_call[**P, R](method: SettleMethod[P, R]) -> SettleMethod[P, R]:
+    """Decorate a method such as `ack` or `retry` so that the message remembers the call even if the caller forgets
+    ``await``.
+
+    `method` never runs in that case, so a message that the application meant to dead-letter would otherwise be
+    acknowledged.
+    """
+
+    @wraps(method)
+    def call(message: QueueMessage, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        message._requested_settlement = lambda later: method(
+            later, *args, **kwargs
+        )  # no reference to the message: see `__del__`
+        return method(message, *args, **kwargs)
+
+    return inspect.markcoroutinefunction(call)
+
+
+class QueueMessage:
+    """A message that is leased to this queue consumer. Acknowledge or reject it once, with one of its methods or with
+    ``async with``:
+
+        async with message:       # acknowledged at the end of the block; retried if the block raises
+            await handle(message.value)
+
+    Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
+    group with ``late_acks``, `ack` raises it only if another worker does have it. After an error with outcome
+    NOT_APPLIED, such as InvalidArgument, this worker still holds the message and can settle it again.
+    """
+
+    __slots__ = (
+        "_is_in_transaction",
+        "_key_run",
+        "_processing_context",
+        "_requested_settlement",
+        "_settle_error",
+        "_worker",
+        "append_time_ms",
+        "attempt",
+        "delivery",
+        "failures",
+        "first_delivery_time_ms",
+        "headers",
+        "is_settled",
+        "key",
+        "offset",
+        "partition",
+        "timestamp_ms",
+        "token",
+        "topic",
+        "value",
+    )
+
+    def __init__(self, worker: MessageOwner, wire: queue_pb2.QueueMessage, lease: Lease) -> None:
+        record = wire.record
+        self.topic = worker.topic
+        self.partition = wire.partition
+        self.offset = wire.offset
+        self.token = wire.token
+        """Identifies the lease. Any process can pass it to `Queues.settle` until the lease expires."""
+        self.key: bytes | None = record.key if record.HasField("key") else None
+        self.value: bytes | None = record.value if record.HasField("value") else None
+        self.headers = (
+            tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
+        )
+        self.timestamp_ms = record.timestamp_ms or None
+        """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
+        self.append_time_ms = wire.append_time_ms
+        self.first_delivery_time_ms = wire.first_delivery_time_ms or None
+        """The first delivery time in milliseconds since the Unix epoch, or None if the cluster was too old to record
+        it."""
+        self.attempt = wire.attempt
+        """The number of this delivery, starting at 1."""
+        self.failures = wire.failures
+        """The number of deliveries that have failed."""
+        self._worker = worker
+        self._key_run: KeyOrder | None = None
+        """The messages with the same key that were leased with this one. It is set while this is the key's current
+        message.
+        """
+        self._requested_settlement: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
+        """The settlement that the application has called but not yet awaited."""
+        self._settle_error: RaftmqError | None = None
+        """The error that rejected the last settlement."""
+        self._is_in_transaction = False
+        """Whether an open transaction will acknowledge the message."""
+        self._processing_context: contextlib.AbstractContextManager[object] | None = None
+        """The ``async with`` block that the application is in."""
+        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
+        """The worker's internal state for the message."""
+        self.is_settled = False
+        """Whether the application has settled the message, or handed it to another process."""
+
+    def __repr__(self) -> str:
+        return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
+
+    def __del__(self) -> None:
+        """Notify the worker if the message is garbage-collected without being acknowledged or rejected."""
+        if not getattr(self, "is_settled", True):
+            self._worker._on_message_abandoned(self.delivery)
+
+    @property
+    def group(self) -> str:
+        """The name of the work queue (queue group) that the message was delivered to."""
+        return self._worker.group
+
+    @property
+    def time_ms(self) -> int:
+        """The producer's timestamp, or the append time if it set none, in milliseconds since the Unix epoch."""
+        return self.timestamp_ms or self.append_time_ms
+
+    @property
+    def lease_left_ms(self) -> int:
+        """The milliseconds for which the lease is certain to last, by this process's clock. At 0, it may have
+        expired."""
+        return self.delivery.lease.left_ms
+
+    @_remember_settlement_call
+    async def ack(self, *, processed_key: bytes = b"") -> bool:
+        """Acknowledge the message, so that it is not delivered again.
+
+        `processed_key` is a deduplication key that is recorded atomically with the acknowledgement. Returns False if it
+        had already been recorded for another message.
+        """
+        result = await self._settle(SettleKind.ACK, processed_key=processed_key)
+        return not result.already_processed
+
+    @_remember_settlement_call
+    async def ack_and_publish(
+        self, records: Sequence[NewRecord], *, processed_key: bytes = b"", acks: Acks = Acks.ALL
+    ) -> BatchReceipt | None:
+        """Atomically acknowledge the message and publish `records`, as one log entry.
+
+        The records are appended to this message's partition, so this group receives them too. Mark them with a header,
+        and acknowledge those when they arrive.
+
+        Returns None if `processed_key` had already been recorded for another message. This message is then
+        acknowledged, and nothing is published.
+
+        Raises LeaseExpired, in which case nothing was published. An error with outcome UNKNOWN needs no handling: if
+        the call was not applied, the message is redelivered.
+        """
+        self._requested_settlement = None
+        keys = [processed_key] if processed_key else []
+        return (await ack_and_publish([self], records, keys, acks)).receipt
+
+    @_remember_settlement_call
+    async def release(self, *, undelivered: bool = False) -> None:
+        """Release the message for immediate redelivery. This counts as a delivery unless `undelivered` is set, and
+        never as a failure.
+        """
+        if undelivered:
+            self._requested_settlement = None
+            check_loop("the message", self.delivery.lease.loop)
+            await self._release_unseen()
+        else:
+            await self._settle(SettleKind.RELEASE)
+
+    @_remember_settlement_call
+    async def retry(self, *, delay_ms: int | None = None, error: str = "") -> bool:
+        """Mark the message as failed, and redeliver it after `delay_ms`, or after the queue's back-off if that is None.
+
+        `error` describes the failure for operators, and its first 1,024 bytes are kept. Returns False if the message
+        has failed too often and was parked or dropped, according to the group's settings.
+        """
+        result = await self._settle(SettleKind.RETRY, delay_ms=delay_ms, error=error)
+        return not result.is_at_end
+
+    @_remember_settlement_call
+    async def park(self, reason: str, *, error: str = "") -> None:
+        """Dead-letter the message. It is not delivered again until an operator redrives it.
+
+        `reason` is a short text to filter by, and its first 128 bytes are kept. `error` is the same as in `retry`.
+        """
+        await self._settle(SettleKind.PARK, reason=reason, error=error)
+
+    async def extend(self, lease_ms: int | None = None, *, alone: bool = False) -> None:
+        """Extend the lease (visibility timeout) to `lease_ms` from now (100 ms to 12 h), or by the queue's lease time
+        if that is None.
+
+        This extends all messages that share the lease, which are those from the same response.
+
+        With `alone`, only this message is affected, and its lease ends at exactly that time, which may be sooner than
+        before, down to 0. All later calls then behave as `alone`, and the worker stops extending the lease
+        automatically.
+        """
+        low = 0 if alone else LEASE_MS_MIN
+        if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
+            raise InvalidArgument(f"must be between {low} and {LEASE_MS_MAX}, not {lease_ms}", field="lease_ms")
+        check_loop("the message", self.delivery.lease.loop)
+        began = asyncio.get_running_loop().time()
+        before = self.delivery.lease
+        alone = alone or before.is_fixed
+        if alone:  # set first, since a failed call may still shorten the lease
+            surely_ms = min(before.left_ms, LEASE_MS_MIN if lease_ms is None else lease_ms)
+            self.delivery.lease = Lease(surely_ms, began, is_fixed=True)
+        try:
+            left_ms, refused = await self._worker._settler(self.partition).extend([self.token], lease_ms, alone=alone)
+        except RaftmqError as error:
+            if alone and error.outcome is Outcome.NOT_APPLIED:
+                self.delivery.lease = before
+                self._worker._leases.watch(self.delivery)
+            raise
+        if refused:
+            raise refused[0]
+        self.delivery.lease.length_ms = left_ms
+        self.delivery.lease.since = began
+        self.delivery.lease.ends_by = self.delivery.lease.loop.time() + left_ms / 1000
+        if alone and not self.is_settled:
+            self._worker._leases.watch(self.delivery)
+
+    async def _release_unseen(self) -> None:
+        """Release a message that the application has not seen, which does not count as a delivery."""
+        self._requeue_key_followers()
+        try:
+            await self._worker._settler(self.partition).release_unseen(self.token)
+        except BaseException as failure:
+            self._on_settle_failed(failure)
+            raise
+        self.settled()
+
+    async def _settle(
+        self,
+        kind: SettleKind,
+        *,
+        delay_ms: int | None = None,
+        reason: str = "",
+        error: str = "",
+        processed_key: bytes = b"",
+    ) -> SettleResult:
+        self._requested_settlement = None
+        check_loop("the message", self.delivery.lease.loop)
+        settler = self._worker._settler(self.partition)
+        try:
+            if self._key_run is not None and kind is not SettleKind.RELEASE:
+                await self._key_run.wait_for_earlier_acks()
+            result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
+        except BaseException as failure:
+            self._on_settle_failed(failure)
+            raise
+        if kind in (SettleKind.ACK, SettleKind.PARK):
+            self._mark_finished()
+        else:
+            self.settled()
+        return result
+
+    def _mark_finished(self) -> None:
+        """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
+        available.
+        """
+        run = self._key_run
+        self._key_run = None
+        self.settled()
+        if run is not None:
+            run.deliver_next()
+
+    def _requeue_key_followers(self) -> None:
+        """Requeue the prefetched messages that follow this one with the same key, because this one may be redelivered
+        and must come first.
+        """
+        run = self._key_run
+        self._key_run = None
+        if run is not None:
+            run.end()
+
+    def _on_settle_failed(self, failure: BaseException) -> None:
+        """Handle an acknowledgement or rejection that failed. If it certainly was not applied, the message stays leased
+        to this consumer.
+        """
+        if isinstance(failure, RaftmqError) and not _may_have_lost_lease(failure):
+            self._settle_error = failure
+        else:
+            self.settled()
+
+    def _join_transaction(self) -> None:
+        """Record that a transaction will acknowledge the message."""
+        self._requested_settlement = None
+        self._settle_error = None
+        self._is_in_transaction = True
+
+    def _leave_transaction(self, error: BaseException) -> None:
+        """Detach the message from a transaction that `error` has aborted. The message stays leased to this consumer."""
+        self._is_in_transaction = False
+        if not self.is_settled:
+            text = f"the transaction was aborted: {type(error).__name__}: {error}"
+            self._settle_error = error if isinstance(error, RaftmqError) else PreconditionFailed(text)
+
+    def settled(self) -> None:
+        """Stop extending the lease, because the message is acknowledged or rejected, or another process will do that
+        with its token.
+        """
+        self._settle_error = None
+        self._requeue_key_followers()
+        if not self.is_settled:
+            self.is_settled = True
+            self._worker._forget(self.delivery)
+
+    async def __aenter__(self) -> Self:
+        self._processing_context = processing(self)
+        self._processing_context.__enter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        block = self._processing_context
+        self._processing_context = None
+        if block is not None:
+            block.__exit__(kind, error, trace)
+        if error is None and self._has_pending_settlement:
+            error = await self._find_settle_error()
+        if error is not None:
+            await self._return_to_queue(error)
+        elif self._needs_ack:
+            await self.ack()
+
+    @property
+    def _needs_ack(self) -> bool:
+        """Whether the message still needs an acknowledgement: it is neither acknowledged nor rejected, and not part of
+        a transaction.
+        """
+        return not (self.is_settled or self._is_in_transaction)
+
+    @property
+    def _has_pending_settlement(self) -> bool:
+        """Whether the application called a method such as `ack` or `retry` that has not run yet, or that failed."""
+        return self._requested_settlement is not None or self._settle_error is not None
+
+    async def _find_settle_error(self) -> RaftmqError | None:
+        """Return the error with which the application's call to `ack`, `retry` or a similar method failed, or None if
+        it succeeded or there was none.
+
+        A settlement that was called but never awaited runs now.
+        """
+        if self._requested_settlement is not None:
+            await asyncio.sleep(0)  # the application may have wrapped it in a task, which starts now
+        if self._requested_settlement is not None and not self.is_settled:
+            with contextlib.suppress(RaftmqError):  # the error is kept in `_settle_error`
+                await self._requested_settlement(self)
+        return None if self.is_settled else self._settle_error
+
+    async def _return_to_queue(self, error: BaseException) -> bool:
+        """Return the message to the queue because processing raised `error`, unless it is already acknowledged or
+        rejected.
+
+        Returns False if it has failed too often; see `retry`. Processing also counts as failed if something that it
+        awaited was cancelled. It does not count as failed if the handler itself was cancelled or the application is
+        exiting, unless that has often happened to this message, which may be crashing the application or always take
+        too long.
+        """
+        await self._find_settle_error()
+        if error is self._settle_error and isinstance(error, Unavailable):
+            self.settled()  # no node accepted the settlement in time; it is redelivered when the lease expires
+        if self.is_settled:
+            return True
+        is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_current_task_cancelling()
+        with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
+            if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
+                text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
+                return await self.retry(error=f"{type(error).__name__}: {text}")
+            await self.release()
+        return True
+
+
+async def ack_and_publish(
+    messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
+) -> AckReceipt:
+    """Atomically acknowledge `messages` and publish `records`, for `QueueWorker.ack_and_publish`.
+
+    The worker stops tracking messages that are settled or may be redelivered.
+    """
+    check_loop("the message", messages[0].delivery.lease.loop)
+    settler = messages[0]._worker._settler(messages[0].partition)
+    records = with_work(records)
+    try:
+        with trace_send(messages[0].topic, records, is_fixed=True):
+            tokens = [message.token for message in messages]
+            await wait_for_earlier_acks(messages)
+            receipt = await settler.ack_and_publish(tokens, processed_keys, records, acks)
+    except RaftmqError as error:
+        for message in messages:
+            message._on_settle_failed(error)
+        raise
+    _mark_all_finished([messages[at] for at in receipt.already_processed] if receipt.receipt is None else messages)
+    return receipt
+
+
+async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
+    """Wait until all earlier messages with the same keys are acknowledged.
+
+    Raises LeaseExpired if one of them may be redelivered instead.
+    """
+    for message in messages:
+        if message._key_run is not None:
+            await message._key_run.wait_for_earlier_acks()
+
+
+def _may_have_lost_lease(error: BaseException) -> bool:
+    """Return whether the message may no longer be leased after its acknowledgement or rejection failed: the lease
+    expired, or the request may have been applied.
+    """
+    return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
+
+
+def _mark_all_finished(messages: Sequence[QueueMessage]) -> None:
+    for message in messages:
+        message._mark_finished()

@@ -1,0 +1,1 @@
+"""Transactions, which commit records, offsets and acknowledgements atomically."""
