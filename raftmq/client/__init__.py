@@ -73,7 +73,9 @@ from raftmq.client.consuming.table import Changes, Table, TableOptions
 from raftmq.client.net.connection import AddressMap
 from raftmq.client.producing.producer import Producer
 from raftmq.client.publishing.publisher import CORRELATION_ID, REPLY_TO, Requester
-from raftmq.client.queues.worker import AckReceipt, QueueMessage, QueueWorker
+from raftmq.client.queues.acknowledgements import AckReceipt
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import (

@@ -20,6 +20,8 @@ from raftmq.client.admin.queues import Queues
 from raftmq.client.admin.topics import Admin
 from raftmq.client.admin.transactions import Transactions
 from raftmq.client.callbacks import is_async
+from raftmq.client.completion.failures import close_at_end_of_block
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.consuming.consumer import Consumer, Start, Until, check_place, list_offsets
 from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.consuming.group_consumer import GroupConsumer
@@ -37,8 +39,9 @@ from raftmq.client.producing.traced import TracedProducer
 from raftmq.client.publishing.publisher import PublishingClient
 from raftmq.client.queues.key_ordering import KEY_RUN_MAX
 from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.client.queues.receive_calls import WorkerSettings
 from raftmq.client.queues.traced import TracedWorker
-from raftmq.client.queues.worker import QueueWorker, WorkerSettings
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy, may_retry_read
 from raftmq.client.tracing import is_tracing
 from raftmq.client.transactions.manager import (
@@ -106,7 +109,15 @@ def connect(
     credentials = None if tls is None else _load_tls_credentials(tls)
     session = create_session(client_id, user, password, token, credentials)
     pool = ConnectionPool(address_map, lambda address: NodeChannel(address, session, credentials), session)
-    return Client(addresses, connect_timeout_ms=connect_timeout_ms, retry=retry, address_map=address_map, pool=pool)
+    open_objects = OpenObjects(outlives_loop=True)
+    return Client(
+        addresses,
+        connect_timeout_ms=connect_timeout_ms,
+        retry=retry,
+        address_map=address_map,
+        pool=pool,
+        open_objects=open_objects,
+    )
 
 
 class Client(PublishingClient):
@@ -120,6 +131,7 @@ class Client(PublishingClient):
         retry: RetryPolicy | None,
         address_map: AddressMap | None,
         pool: ConnectionPool | None = None,
+        open_objects: OpenObjects | None = None,
     ) -> None:
         self._addresses = addresses
         self._connect_timeout_ms = connect_timeout_ms
@@ -127,6 +139,7 @@ class Client(PublishingClient):
         self._pool = pool or ConnectionPool(address_map)
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
         super().__init__(Router(self._metadata, self._retry_policy))
+        self._open_objects = open_objects or OpenObjects()
         self._transaction_managers: dict[str, TransactionManager] = {}
         """The state of each transactional id that this client has used."""
         self.admin = Admin(self._router)
@@ -248,7 +261,7 @@ class Client(PublishingClient):
             stream=stream,
         )
         kind = TracedProducer if is_tracing() else Producer
-        return kind(topic, self._router, settings, buffer_bytes=buffer_bytes)
+        return kind(topic, self._router, settings, buffer_bytes=buffer_bytes, open_objects=self._open_objects)
 
     @overload
     def consumer(
@@ -283,7 +296,7 @@ class Client(PublishingClient):
         parameter.
         """
         names = (topics,) if isinstance(topics, str) else tuple(topics)
-        return group_consumer(self._router, names, group, **options)
+        return group_consumer(self._router, self._open_objects, names, group, **options)
 
     def topic_consumer(
         self,
@@ -394,7 +407,7 @@ class Client(PublishingClient):
         - lease_ms: the time limit for processing a message, 100 ms to 12 h. With None, leases are extended for as long
           as processing takes, and the messages of a dead worker are redelivered after the group's lease time.
         - prefetch: the number of messages that the worker fetches ahead and holds, 1 to 10,000. With None, it holds at
-          most 128, and prefetches only what the application will take soon.
+          most 2,000 or about 8 MiB, and prefetches only what the application will take soon.
         - max_bytes: a soft limit on the size of one response, up to 4 MiB.
         - partitions: the partitions to receive from. None selects all.
         - unavailable_timeout_ms: how long a partition may be unavailable before its last error is raised.
@@ -417,7 +430,7 @@ class Client(PublishingClient):
             worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms, key_run_max, create_group
         )
         kind = TracedWorker if is_tracing() else QueueWorker
-        return kind(self._router, topic, group, settings)
+        return kind(self._router, topic, group, settings, self._open_objects)
 
     def transaction(
         self,
@@ -432,8 +445,9 @@ class Client(PublishingClient):
         - id: the transactional id, 1 to 249 characters, which identifies this process and its successor after a crash.
           A client's first transaction fences the id's previous user, and aborts what that user left open. An id runs
           one transaction at a time, so concurrent transactions need different ids.
-        - consumer: a group consumer. The transaction commits the offsets of the records that it returns inside the
-          block, and of those being processed when the block begins. After an abort, it returns them again.
+        - consumer: a group consumer. The transaction commits the offsets of all records that it has returned since its
+          last transaction or `GroupConsumer.commit`. After an abort, it returns them again. From its first transaction
+          on, the consumer commits nothing by itself.
         - timeout_ms: how long the transaction may stay open before the cluster aborts it, from 1 s to the
           cluster's ``timeouts.transaction_timeout_max_ms`` (1 hour by default).
         - compression: the same as for `producer`.
@@ -473,15 +487,22 @@ class Client(PublishingClient):
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        await close_at_end_of_block(self.close(), error)
 
     async def close(self) -> None:
-        """Close all connections. Close producers and consumers first, or their requests in flight will fail."""
-        for user in self._transaction_managers.values():
-            await user.close()
-        await self._pool.close()
-        await self._metadata.close()
+        """Close the producers and workers that are still open, and then all connections. Raises the first error of
+        `Producer.close` or `QueueWorker.close`.
+
+        Close consumers first, or their requests in flight will fail.
+        """
+        try:
+            await self._open_objects.close()
+        finally:
+            for user in self._transaction_managers.values():
+                await user.close()
+            await self._pool.close()
+            await self._metadata.close()
 
 
 def to_compression(name: str) -> Compression:

@@ -746,6 +746,7 @@ class ReceiveResponse(_message.Message):
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     OFFERS_STREAM_FIELD_NUMBER: _builtins.int
     IS_SUSPECT_FIELD_NUMBER: _builtins.int
+    IS_RATE_LIMITED_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """Messages that are ready in the partition after these were leased, unseen ones included."""
     single_active_worker: _builtins.bool
@@ -759,6 +760,10 @@ class ReceiveResponse(_message.Message):
     next failure makes it a dead letter. The partition gives this `worker` nothing else until it is
     settled. Do not take a second suspect from another partition meanwhile, so that a crash makes
     only one dead letter.
+    """
+    is_rate_limited: _builtins.bool
+    """The group has `drain_per_s`. A worker should prefetch next to nothing, because messages that it
+    saves up while its handler is slow would exceed that rate afterwards.
     """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
@@ -795,10 +800,11 @@ class ReceiveResponse(_message.Message):
         single_active_worker: _builtins.bool = ...,
         offers_stream: _builtins.bool = ...,
         is_suspect: _builtins.bool = ...,
+        is_rate_limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "waited", b"waited"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "is_suspect", b"is_suspect", "lease", b"lease", "messages", b"messages", "offers_stream", b"offers_stream", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "is_rate_limited", b"is_rate_limited", "is_suspect", b"is_suspect", "lease", b"lease", "messages", b"messages", "offers_stream", b"offers_stream", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

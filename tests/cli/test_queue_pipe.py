@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from raftmq.cli.commands.queue_messages import CommandPipe
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 
 
 class Message:

@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.consuming.commits import CommitMode, GroupSettings
 from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.membership import MemberSettings, Partition
 from raftmq.client.net.coordinator import CoordinatorClient
-from raftmq.client.net.event_loop import LoopThread
 from raftmq.client.net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
@@ -112,7 +113,7 @@ def consumer(
     router: Any = SimpleNamespace(metadata=SimpleNamespace(topic=topic))
     member = MemberSettings(("orders",), 1, HOUR_MS, HOUR_MS, instance_id=instance_id)
     settings = GroupSettings(commit, 1, "earliest", HOUR_MS, 0, on_lost=listener)
-    return GroupConsumer(("orders",), router, coordinator, cast(FetchSettings, None), member, settings)
+    return GroupConsumer(("orders",), router, coordinator, cast(FetchSettings, None), member, settings, OpenObjects())
 
 
 def blocking_consumer(thread: LoopThread, commit: CommitMode = "manual") -> tuple[Coordinator, GroupConsumer]:

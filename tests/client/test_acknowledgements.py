@@ -12,12 +12,14 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client.admin.queues import Queues, QueueSettings
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.net.router import Router
-from raftmq.client.queues import worker as queue
-from raftmq.client.queues.acknowledgements import ERROR_BYTES_MAX, SettleKind, Settler
+from raftmq.client.queues import polling
+from raftmq.client.queues.acknowledgements import ERROR_BYTES_MAX, AckReceipt, SettleKind, Settler
 from raftmq.client.queues.leases import Lease, LeasedDelivery
-from raftmq.client.queues.message import ack_and_publish
-from raftmq.client.queues.worker import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
+from raftmq.client.queues.message import QueueMessage, ack_and_publish
+from raftmq.client.queues.receive_calls import WorkerSettings
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.types import Acks, NewRecord
 from raftmq.common import grpc_status
@@ -173,7 +175,7 @@ class SlowRouter:
         settings = WorkerSettings(
             worker="w", lease_ms=None, prefetch=1, max_bytes=1000, partitions=None, unavailable_timeout_ms=60_000
         )
-        return QueueWorker(cast(Router, self), "orders", "billing", settings)
+        return QueueWorker(cast(Router, self), "orders", "billing", settings, OpenObjects())
 
 
 def leased(offset: int, lease_ms: int) -> queue_pb2.ReceiveResponse:
@@ -206,6 +208,9 @@ class Broker:
         """Do nothing, because no test checks this."""
 
     _on_message_abandoned = _forget
+
+    def _acknowledge_in_background(self, _message: QueueMessage) -> bool:
+        return False
 
     def message(self, offset: int) -> QueueMessage:
         return QueueMessage(self, queue_pb2.QueueMessage(offset=offset, token=b"%d" % offset), Lease(30_000, 0.0))
@@ -321,9 +326,9 @@ async def test_message_received_as_the_worker_is_cancelled_is_released() -> None
 
     async with router.worker() as worker:
         working = asyncio.create_task(worker.run(handle))
-        while not worker._ready:  # noqa: ASYNC110  turns of the loop are what counts
+        while not worker._buffer.ready:  # noqa: ASYNC110  turns of the loop are what counts
             await asyncio.sleep(0)
-        while worker._ready:  # noqa: ASYNC110
+        while worker._buffer.ready:  # noqa: ASYNC110
             await asyncio.sleep(0)
         working.cancel()
         await asyncio.wait({working})
@@ -333,7 +338,7 @@ async def test_message_received_as_the_worker_is_cancelled_is_released() -> None
 async def test_worker_close_does_not_wait_for_an_unresponsive_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue, "ENDING_MS", 10)
+    monkeypatch.setattr(polling, "ENDING_MS", 10)
     router = SlowRouter(leased(7, lease_ms=600_000))
     router.way_back_s = 1_000_000
     async with router.worker():
@@ -375,4 +380,4 @@ async def test_out_of_range_queue_setting_is_rejected() -> None:
 
 
 async def _topic() -> Any:
-    return SimpleNamespace(partitions=[SimpleNamespace(partition=0)])
+    return SimpleNamespace(topic_id=1, partitions=[SimpleNamespace(partition=0)])

@@ -130,11 +130,11 @@ async def test_blocking_producer_post_raises_overloaded_when_the_send_buffer_is_
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
     loop = asyncio.get_running_loop()
-    monkeypatch.setattr(blocking, "POSTED_BYTES_MAX", 10_000)
+    monkeypatch.setattr("raftmq.client.blocking.producer.POSTED_BYTES_MAX", 10_000)
     ends: list[End] = []
 
     def work(client: BlockingClient) -> None:
-        with client.producer("t") as producer:
+        with client.producer("t", buffer_bytes=2_000) as producer:
             taken = 9
             for _ in range(taken):
                 producer.post(bytes(1_000), on_delivery=ends.append)
@@ -173,10 +173,10 @@ async def test_failing_delivery_callback_does_not_stop_the_producer(
     assert caplog.text.count("a delivery callback failed") == 2
 
 
-async def test_blocking_producer_post_raises_on_invalid_records_and_logs_delivery_failures(
+async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_delivery_failures(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Errors that are known at once are raised, and later ones are logged."""
+    """Errors that are known at once are raised, and later ones by `flush`."""
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))
 
@@ -191,9 +191,10 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_logs_deliver
             with pytest.raises(errors.UnknownPartition):
                 producer.post(b"", partition=7)
             producer.post(b"a")
-            producer.flush()
-            assert "1 posted records were not delivered to topic t" in caplog.text
-            assert "of all things" in caplog.text
+            with pytest.raises(errors.CorruptBatch, match="of all things"):
+                producer.flush()
+            assert "1 records for t have failed" in caplog.text
+            assert [type(error) for error in producer.clear_failures()] == [errors.CorruptBatch]
             producer.post(b"b")
 
     await program(cluster, work)
@@ -276,7 +277,7 @@ def test_blocking_admin_classes_have_the_same_public_methods_as_the_async_ones(p
 
 def test_blocking_queue_message_has_the_public_attributes_of_the_async_one() -> None:
     known = {name for name in dir(raftmq.QueueMessage) if name[0] != "_"} - {"delivery", "settled"}
-    message = admin_wrappers.BlockingMessage
+    message = blocking.BlockingMessage
     assert known <= {*message.__annotations__, *vars(message)}
 
 

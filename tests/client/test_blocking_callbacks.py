@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from raftmq.client.blocking import BlockingGroupConsumer, _wrap_in_own_thread
-from raftmq.client.blocking.admin import BlockingMessage
+from raftmq.client.blocking import BlockingGroupConsumer, BlockingMessage
+from raftmq.client.blocking.client import _wrap_in_own_thread
+from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.consuming.membership import Partition
-from raftmq.client.net.event_loop import LoopThread
 from raftmq.client.queues.message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer
@@ -35,7 +35,7 @@ def test_blocking_on_revoked_callback_can_commit_offsets(thread: LoopThread) -> 
         member.commit({KEY: 2})
 
     coordinator, inner = blocking_consumer(thread)
-    inner._settings = replace(inner._settings, on_revoked=_wrap_in_own_thread(thread, flush))
+    inner._settings = replace(inner._settings, on_revoked=_wrap_in_own_thread(flush))
     with BlockingGroupConsumer(thread, inner) as member:
         assert [next(member).offset, next(member).offset] == [0, 1]
     assert coordinator.committed == 2
@@ -52,7 +52,7 @@ def test_sys_exit_in_on_assigned_reaches_the_calling_thread(thread: LoopThread, 
         leave(partitions)
 
     _, inner = blocking_consumer(thread)
-    callback = _wrap_in_own_thread(thread, leave_later if is_async else leave)
+    callback = _wrap_in_own_thread(leave_later if is_async else leave)
     inner._settings = replace(inner._settings, on_assigned=callback)
     with pytest.raises(SystemExit) as caught, BlockingGroupConsumer(thread, inner) as member:
         next(member)
@@ -81,7 +81,7 @@ def test_cancelling_a_blocking_rebalance_callback_waits_until_the_callback_retur
         return task.cancelled()
 
     async def _called() -> None:
-        answer: Any = _wrap_in_own_thread(thread, slow)([KEY])
+        answer: Any = _wrap_in_own_thread(slow)([KEY])
         await answer
         await asyncio.sleep(0)
 

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from raftmq import errors
-from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer, transactions
-from raftmq.client.blocking.admin import BlockingMessage
+from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer, BlockingMessage
 from raftmq.common import rpc_methods
 from tests.client.fake_group import PartitionListener, consumer
 from tests.support.client.blocking import program
@@ -21,8 +20,8 @@ pytestmark = pytest.mark.extended
 async def test_blocking_transaction_commits_all_of_its_records_or_none(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The transaction has more records than `POSTED_MAX`."""
-    monkeypatch.setattr(transactions, "POSTED_MAX", 100)
+    """The transaction has more records than fit into its buffer."""
+    monkeypatch.setattr("raftmq.client.transactions.producer.BUFFER_BYTES", 2_000)
     (bills,), expected = cluster.create("bills"), [b"%d" % number for number in range(1_000)]
 
     def fail(client: BlockingClient) -> None:
@@ -103,7 +102,7 @@ async def test_blocking_transaction_processes_each_record_once_despite_aborts(cl
 
 
 @pytest.mark.usefixtures("records")
-async def test_sync_client_transaction_aborts_if_a_consumed_record_never_reached_the_application(
+async def test_sync_client_transaction_does_not_cover_a_record_that_never_reached_the_application(
     cluster: Cluster,
 ) -> None:
     """A signal may interrupt the application just as it receives a record."""
@@ -116,11 +115,8 @@ async def test_sync_client_transaction_aborts_if_a_consumed_record_never_reached
             )
 
         with client.run(make()) as orders:
-            with (
-                pytest.raises(errors.Unavailable, match="interrupted while it was receiving a record"),
-                client.transaction("billing", orders),
-            ):
-                client.run(orders._records._buffer_next_item())
+            with client.transaction("billing", orders):
+                client.run(orders._inner._begin_batch_turn())  # the wait ends, but its caller is interrupted
             assert next(orders).offset == 0
 
     await program(cluster, work)

@@ -23,7 +23,7 @@ async def opened(cluster: Cluster) -> Client:
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(("stream", "method"), [(False, "Produce"), (True, "streamed")])
-async def test_closing_the_client_fails_an_in_flight_send_with_an_unknown_outcome(
+async def test_cancelling_the_close_of_a_client_fails_an_in_flight_send_with_an_unknown_outcome(
     cluster: Cluster, opened: Client, stream: bool, method: str
 ) -> None:
     cluster.create("t")
@@ -33,13 +33,15 @@ async def test_closing_the_client_fails_an_in_flight_send_with_an_unknown_outcom
     cluster.script(method, Fault(gate=asyncio.Event()))
     in_flight = await producer.enqueue(b"b")
     await cluster.called(method, called + 1)
-    await opened.close()
+    closing = asyncio.create_task(opened.close())
+    await asyncio.sleep(0)
+    closing.cancel()
+    await asyncio.wait({closing})
     with pytest.raises(errors.Unavailable) as unknown:
         await in_flight
     assert unknown.value.outcome is Outcome.UNKNOWN
-    with pytest.raises(errors.Unavailable) as closed:
+    with pytest.raises(RuntimeError, match="the producer is not open"):
         await producer.send(b"c")
-    assert closed.value.outcome is Outcome.NOT_APPLIED
     await producer.close()
 
 

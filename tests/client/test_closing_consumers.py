@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.client import Client
 from raftmq.client.blocking import BlockingGroupConsumer
-from raftmq.client.net.event_loop import LoopThread
+from raftmq.client.blocking.loop_thread import LoopThread
 from tests.client.fake_group import Coordinator, PartitionListener, consumer
 from tests.support.client.cluster import Cluster
 

@@ -10,7 +10,7 @@ import pytest
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.client.consuming.commits import CommitMode
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common import rpc_methods
 from tests.client.fake_group import KEY, PartitionListener, consumer
 from tests.clock import LoopClock

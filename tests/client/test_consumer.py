@@ -303,16 +303,16 @@ async def test_start_offset_beyond_the_log_end_always_raises(cluster: Cluster, c
             await anext(consumer)
 
 
-async def test_consumer_raises_after_the_unavailable_timeout(
+async def test_consumer_raises_after_the_unavailable_timeout_and_then_recovers(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
-    cluster.create("t")
+    (partition,) = cluster.create("t")
+    fill(partition, 1)
     cluster.script("Fetch", *[Fault(first=clock.at_call(3, 61), refuse=errors.NoLeader("an election"))] * 3)
     async with client.consumer("t", start=0, unavailable_timeout_ms=60_000) as consumer:
         with pytest.raises(errors.NoLeader):
             await anext(consumer)
-        with pytest.raises(errors.NoLeader):
-            await anext(consumer)
+        assert (await anext(consumer)).offset == 0
 
 
 async def test_consumer_rejects_invalid_arguments(cluster: Cluster, client: Client) -> None:

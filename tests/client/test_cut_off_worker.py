@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.stop_limit import STOP_S
-from raftmq.client.queues.worker import QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.clock import LoopClock, pass_time
 from tests.support.client.leases import LEASE_MS, Partition, until

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from raftmq.client.blocking import BlockingWorker
-from raftmq.client.net.event_loop import LoopThread
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import InvalidArgument, NoLeader, RaftmqError
 from raftmq.v1 import queue_pb2
@@ -57,7 +58,6 @@ KINDS: dict[str, Callable[[Any], object]] = {
     "partial": partial(with_box, 7),
     "partial of an asynchronous one": partial(asynchronous),
     "returns a coroutine": lambda message: asynchronous(message),
-    "returns a task": lambda message: asyncio.get_running_loop().create_task(asynchronous(message)),
 }
 
 
@@ -115,7 +115,7 @@ async def test_worker_runs_every_kind_of_callable_as_a_handler(kind: str, done: 
     assert (done, sorted(partition.acked), partition.retried) == ([0, 1, 2], [b"0", b"1", b"2"], [])
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "returns a task"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_blocking_worker_runs_every_kind_of_callable_as_a_handler(kind: str, done: list[int]) -> None:
     """The worker must not acknowledge messages without running an async handler."""
     thread = LoopThread()

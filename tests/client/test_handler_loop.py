@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.client.queues import acknowledgements
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common import grpc_status
 from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
@@ -110,7 +110,7 @@ async def test_queue_worker_handles_the_next_message_without_waiting_for_the_pre
     assert sorted(partition.acked) == [b"0", b"1", b"2"]
 
 
-async def test_rejected_ack_is_logged_without_failing_the_worker(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejected_ack_is_logged_and_raised_when_the_worker_closes(caplog: pytest.LogCaptureFixture) -> None:
     partition = Partition(1)
     stop = asyncio.Event()
 
@@ -124,9 +124,11 @@ async def test_rejected_ack_is_logged_without_failing_the_worker(caplog: pytest.
     async def handle(_: QueueMessage) -> None:
         stop.set()
 
-    async with partition.worker() as worker:
-        await worker.run(handle, stop=stop)
+    worker = await partition.worker().__aenter__()
+    await worker.run(handle, stop=stop)
     assert "its lease is over" in caplog.text
+    with pytest.raises(RaftmqError, match="its lease is over"):
+        await worker.close()
 
 
 async def test_cancelling_the_worker_releases_unfinished_messages() -> None:
@@ -254,5 +256,7 @@ async def test_queue_worker_logs_only_the_rejected_acks_of_a_batch(caplog: pytes
         return response
 
     partition.to_partition = to_partition  # type: ignore[method-assign]
-    assert await handled(partition, 6, concurrency=3, prefetch=6) == [*range(6)]
-    assert [record.args[0].offset for record in caplog.records if "not handled" in record.message] == [4]
+    with pytest.raises(LeaseExpired):
+        await handled(partition, 6, concurrency=3, prefetch=6)
+    assert len(partition.acked) == 6
+    assert [record.args[0].offset for record in caplog.records if "not acknowledged" in record.message] == [4]

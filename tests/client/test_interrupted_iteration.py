@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
-from typing import Any, cast
+from itertools import islice
+from typing import Any
 
 import pytest
 
 from raftmq.client import Client
 from raftmq.client.blocking import BlockingGroupConsumer, BlockingWorker
-from raftmq.client.net.event_loop import LoopThread, Waited
-from raftmq.errors import NoLeader
+from raftmq.client.blocking.facade import Waited
+from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.errors import InvalidArgument
 from tests.client.fake_group import Coordinator, PartitionListener, blocking_consumer, consumer
 from tests.support.client.cluster import Cluster
+from tests.support.client.leases import Partition
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -70,8 +72,8 @@ def thread() -> Any:
 def test_blocking_iterator_loses_no_item_when_next_raises_keyboard_interrupt(thread: InterruptedLoopThread) -> None:
     source = iter(range(3))
 
-    async def take() -> int | None:
-        return next(source, None)
+    async def take() -> list[int]:
+        return list(islice(source, 1))
 
     numbers = Waited(lambda: thread, take)
     assert next(numbers) == 0
@@ -83,23 +85,21 @@ def test_blocking_iterator_loses_no_item_when_next_raises_keyboard_interrupt(thr
 
 def test_blocking_worker_iteration_continues_after_an_error(thread: InterruptedLoopThread) -> None:
     """A caller that mistook the end of the iteration for the end of the queue would leave messages behind."""
-    answers: list[Any] = [NoLeader("no quorum"), SimpleNamespace(value=b"a"), None]
+    partition = Partition(1)
+    refusals = [InvalidArgument("not now")]
 
-    class Worker:
-        async def __anext__(self) -> Any:
-            answer = answers.pop(0)
-            if answer is None:
-                raise StopAsyncIteration
-            if isinstance(answer, NoLeader):
-                raise answer
-            return answer
+    async def to_partition(*call: Any, **more: Any) -> Any:
+        if refusals:
+            raise refusals.pop()
+        return await Partition.to_partition(partition, *call, **more)
 
-    worker = BlockingWorker(thread, cast(Any, Worker()))
-    worker._was_opened = True
-    messages = iter(worker)
-    with pytest.raises(NoLeader):
-        next(messages)
-    assert [message.value for message in messages] == [b"a"]
+    partition.to_partition = to_partition
+    with BlockingWorker(thread, partition.worker()) as worker:
+        messages = iter(worker)
+        with pytest.raises(InvalidArgument):
+            next(messages)
+        next(messages).ack()
+    assert partition.acked == [b"0"]
 
 
 def test_sync_group_consumer_does_not_commit_a_record_if_keyboard_interrupt_prevented_its_delivery(

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from raftmq.client.queues.leases import Lease, LeasedDelivery, LeaseRenewer
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from tests.clock import LoopClock
 from tests.support.client.leases import LEASE_MS, Partition, until
 
@@ -88,8 +88,8 @@ async def test_queue_worker_releases_prefetched_messages_that_wait_behind_a_slow
         for _ in range(20):
             await (await anext(worker)).ack()
         slow = await anext(worker)
-        await until(lambda: len(worker._ready) > 1)
-        unstarted = len(worker._ready)
+        await until(lambda: len(worker._buffer.ready) > 1)
+        unstarted = len(worker._buffer.ready)
         clock.advance(1)
         await until(lambda: len(partition.given_back) >= unstarted)
         assert b"%d" % slow.offset not in partition.given_back

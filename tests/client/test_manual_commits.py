@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raftmq.client.blocking import BlockingGroupConsumer
+from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.consuming import group_consumer
 from raftmq.client.consuming.commits import CommitMode
-from raftmq.client.net.event_loop import LoopThread
 from raftmq.client.types import ConsumedBatch
 from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, Outcome, PreconditionFailed, RaftmqError, StaleMember

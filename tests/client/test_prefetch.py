@@ -20,7 +20,7 @@ def demand_after_work(work_s: float, messages: int = 50) -> Demand:
     return demand
 
 
-@pytest.mark.parametrize(("work_s", "ahead"), [(0.001, PREFETCH_MAX), (0.1, 5), (0.4, 1), (2.0, 0)])
+@pytest.mark.parametrize(("work_s", "ahead"), [(0.0001, PREFETCH_MAX), (0.0016, 312), (0.1, 5), (0.4, 1), (2.0, 0)])
 def test_prefetch_shrinks_as_handlers_get_slower(work_s: float, ahead: int) -> None:
     assert demand_after_work(work_s).count_to_fetch(unstarted=0) == ahead
 
@@ -33,14 +33,14 @@ def test_new_worker_requests_one_message_at_first() -> None:
 
 
 def test_adaptive_prefetch_drops_to_zero_when_idle_and_grows_to_its_maximum_with_fast_handlers() -> None:
-    demand = demand_after_work(0.001)
+    demand = demand_after_work(0.0001)
     demand.become_idle()
     assert (demand.count_to_fetch(unstarted=0), demand.count_to_fetch(unstarted=3)) == (0, -3)
     now = 60.0
     for _ in range(300):
         demand.note_request(now)
         demand.note_delivered(now)
-        now += 0.001
+        now += 0.0001
     assert demand.count_to_fetch(unstarted=0) == PREFETCH_MAX
 
 
@@ -66,7 +66,7 @@ def test_adaptive_prefetch_rises_from_0_to_1_if_the_application_gives_up_waiting
 
 
 def test_queue_worker_refills_its_prefetch_only_when_half_empty_or_a_handler_is_idle() -> None:
-    demand = demand_after_work(0.001)
+    demand = demand_after_work(0.0001)
     assert not demand.is_due(3, unstarted=PREFETCH_MAX - 3)
     assert demand.is_due(PREFETCH_MAX // 2, unstarted=PREFETCH_MAX // 2)
     full = Demand(8)

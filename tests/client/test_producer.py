@@ -359,6 +359,7 @@ async def test_producer_under_faults_stores_acked_batches_once_failed_ones_never
             if rng.random() < 0.3:
                 await asyncio.wait(receipts, return_when=asyncio.FIRST_COMPLETED)
                 await asyncio.wait([rng.choice(receipts)])
+        await asyncio.gather(*receipts, return_exceptions=True)
     for _ in range(40):  # Let the requests in flight arrive.
         await client.cluster.nodes()
     stored = [int(value) for value in partition.values()]
@@ -488,7 +489,7 @@ async def test_produce_batches_in_flight_behind_a_timed_out_batch_fail_with_an_u
         await first
         await asyncio.wait([head])
         await producer.send(b"sure", partition=0)
-    failed = [head.exception(), behind.exception()]
+        failed = [head.exception(), behind.exception()]
     assert [type(error) for error in failed] == [errors.DeadlineExceeded, errors.Unavailable]
     assert [error.outcome for error in failed if isinstance(error, RaftmqError)] == [Outcome.UNKNOWN] * 2
     assert partition.values() == [*expected(1), b"sure"]

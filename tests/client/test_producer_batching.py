@@ -71,5 +71,7 @@ async def test_failure_is_logged_only_if_nothing_waits_for_its_receipt(
             await producer.send(b"awaited")
         assert not caplog.records
         ignored = await producer.enqueue(b"ignored")
-    assert [record.name for record in caplog.records] == ["raftmq.producer"]
-    assert ignored.exception()
+        await asyncio.wait({ignored})
+        await asyncio.sleep(0)
+        assert [record.name for record in caplog.records] == ["raftmq.producer"]
+        assert ignored.exception()

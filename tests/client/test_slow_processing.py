@@ -57,7 +57,10 @@ async def test_record_processed_for_longer_than_the_group_session_timeout_is_not
             assert (await anext(member)).offset == offset
             assert coordinator.committed == offset
             block(clock, coordinator)
-    assert coordinator.committed == 3, "the last one, too, though there was no session left to commit it in"
+        assert (await anext(member)).offset == 3
+        assert (await anext(member)).offset == 4
+        block(clock, coordinator)
+    assert coordinator.committed == 4, "though there was no session left to commit it in"
     assert "the event loop was blocked for about 7200" in caplog.text
     assert "session_timeout_ms=3600000" in caplog.text
 

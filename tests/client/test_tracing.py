@@ -17,8 +17,9 @@ import raftmq
 from raftmq.client import Client, NewRecord, tracing
 from raftmq.client.blocking import BlockingClient
 from raftmq.client.producing.producer import Producer
+from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.traced import TracedWorker
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.core.records.batch import decode_records
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.support.client.blocking import program
@@ -200,7 +201,7 @@ class Queue(Partition):
 
     def worker(self, prefetch: int | None = None, lease_ms: int | None = None) -> QueueWorker:
         plain = super().worker(prefetch, lease_ms)
-        return TracedWorker(plain._router, plain.topic, plain.group, plain._settings)
+        return TracedWorker(plain._router, plain.topic, plain.group, plain._settings, plain._open_objects)
 
 
 @pytest.mark.parametrize("is_async", [True, False])
@@ -240,7 +241,7 @@ async def test_async_with_on_a_queue_message_makes_the_messages_trace_the_curren
             with spans.tracer.start_as_current_span("inner"):
                 assert tracing.with_work([NewRecord(b"x")]) == [kept], "a repeated call must have the same records"
         assert not trace.get_current_span().get_span_context().is_valid
-        assert message.is_settled
+    assert message.is_settled
     assert parent(kept.headers) == name(spans.one("process orders"))
     assert len(spans.named("receive orders")) == 1
 

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.consuming import group_consumer
 from raftmq.client.consuming.commits import GroupSettings, OwnedPartition, starting_offsets
 from raftmq.client.consuming.fetcher import FetchSettings
@@ -93,8 +94,8 @@ async def test_group_consumer_raises_on_a_corrupt_batch_or_when_no_partition_is_
 
 def test_group_consumer_skips_trimmed_records_by_default() -> None:
     router = cast(Router, None)
-    assert member_of(router, ("t",), "g")._fetch_settings.skip_trimmed
-    assert not member_of(router, ("t",), "g", on_trimmed="error")._fetch_settings.skip_trimmed
+    assert member_of(router, OpenObjects(), ("t",), "g")._fetch_settings.skip_trimmed
+    assert not member_of(router, OpenObjects(), ("t",), "g", on_trimmed="error")._fetch_settings.skip_trimmed
 
 
 class TrimmedFetcher(Fetcher):

@@ -83,6 +83,7 @@ async def test_using_the_client_after_fork_raises(cluster: Cluster, monkeypatch:
         with raftmq.blocking.connect(cluster.addresses) as client, client.producer("t") as producer:
             with monkeypatch.context() as child:
                 child.setattr(os, "getpid", lambda: -1)
+                child.setattr(client._thread, "is_here", False)
                 with after_fork:
                     client.list_offsets("t")
                 with after_fork:

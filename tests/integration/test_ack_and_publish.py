@@ -16,7 +16,8 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client.admin.queues import QueueSettings
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, Outcome, RaftmqError
 from raftmq.v1 import queue_pb2, queue_pb2_grpc, types_pb2

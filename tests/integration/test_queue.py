@@ -17,7 +17,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client.admin.queues import QueueSettings
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, UnknownQueueGroup
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2

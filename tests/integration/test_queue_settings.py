@@ -14,7 +14,8 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.client.admin.queues import QueueSettings
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import NewRecord
 from raftmq.common import rpc_methods

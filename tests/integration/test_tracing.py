@@ -16,7 +16,7 @@ from opentelemetry import trace
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from tests.support.client.tracing import Spans, name, parent, spans
 
 __all__ = ["spans"]

@@ -14,7 +14,7 @@ import pytest
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common.ids import NodeId
 from raftmq.errors import FencedProducer, RaftmqError
 from tests.integration.workload import until

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftmq.client.consuming.commits import CommitMetadata, OffsetCommitter, OwnedPartition
+from raftmq.client.consuming.commits import CommitMetadata, OffsetCommitter
 from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.membership import Partition
 from raftmq.client.retry import OutcomeTracker
@@ -70,10 +70,12 @@ def revocation_not_written(patch: Patch) -> None:
 def record_in_hand_committed(patch: Patch) -> None:
     """A record counts as done when it is given, not when the program comes back for more."""
 
-    @instead(patch, GroupConsumer, "_note_returned")
-    def giving(give: Any, self: GroupConsumer, owned: OwnedPartition, after: int) -> None:
-        give(self, owned, after)
-        owned.done = after
+    @instead(patch, GroupConsumer, "_take_record")
+    def giving(give: Any, self: GroupConsumer) -> Any:
+        record = give(self)
+        if record is not None:
+            self._processing_partition.done = record.offset + 1
+        return record
 
 
 @mutant(AREA, "tests/client/test_commits.py", "test_commit_rejected_after_a_lost_response_has_an_unknown_outcome")

@@ -501,7 +501,7 @@ def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     @instead(patch, SameKeySequence, "acknowledge")
     def acknowledging(acknowledge: Any, self: SameKeySequence, message: QueueMessage, answer: Any) -> None:
         message._key_run = None
-        self._worker._settler(message.partition).ack_together([(message.token, answer)])
+        self._worker.settler(message.partition).ack_together([(message.token, answer)])
         self.deliver_next()
 
 

@@ -29,7 +29,7 @@ from raftmq.cli.stdout_pipe import write_and_wait_for_reader
 from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client.consuming.commits import CommitMode
 from raftmq.client.consuming.group_options import AssignorName, GroupOptions
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.errors import OffsetOutOfRange, RaftmqError
 
 IDLE_NOTICE_AFTER_S = 5

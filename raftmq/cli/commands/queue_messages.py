@@ -36,8 +36,8 @@ from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
 from raftmq.client.admin.queues import PeekedMessage, ProcessedKey, SettledTokens, State
 from raftmq.client.publishing.publisher import REPLY_TO, header
-from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN, QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.types import NewRecord
 
 ErrorOption = Annotated[

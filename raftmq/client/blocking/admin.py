@@ -1,4 +1,4 @@
-"""Provides blocking wrappers for the administration APIs, such as ``client.sync.admin``, and for queue messages.
+"""Provides blocking wrappers for the administration APIs, such as ``client.sync.admin``.
 
 Each method is listed explicitly, so that type checkers and editors know its parameters and its return type.
 """
@@ -6,17 +6,11 @@ Each method is listed explicitly, so that type checkers and editors know its par
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Generator, Iterable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Coroutine, Generator, Iterable
 from functools import wraps
 from typing import (
-    TYPE_CHECKING,
     Any,
-    ClassVar,
-    Concatenate,
     NoReturn,
-    Protocol,
-    Self,
     cast,
 )
 
@@ -31,79 +25,9 @@ from raftmq.client.admin.policies import Policies
 from raftmq.client.admin.queues import Queues
 from raftmq.client.admin.topics import Admin
 from raftmq.client.admin.transactions import Transactions
+from raftmq.client.blocking.facade import waited
+from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.client import Client
-from raftmq.client.net.event_loop import LoopThread
-from raftmq.client.queues.message import QueueMessage
-from raftmq.client.tracing import processing
-
-
-class BlockingWrapper(Protocol):
-    """The base class of blocking objects that wrap an object of the asynchronous client."""
-
-    @property
-    def _inner(self) -> Any: ...
-
-    @property
-    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
-        """The function that runs a coroutine on the client's event loop thread and blocks until it returns. Raises
-        RuntimeError if this object is not open.
-        """
-
-
-def waited[**P, R](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
-    """Return a blocking method that calls `method` on the wrapped asynchronous object and waits for its result."""
-
-    @wraps(method)
-    def call(outer: BlockingWrapper, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        run = outer._run
-        return cast(R, run(method(outer._inner, *args, **kwargs)))
-
-    return call
-
-
-class Facade[Block: AbstractAsyncContextManager[Any]]:
-    """The base class of blocking producers and consumers, which open and close on the client's event loop."""
-
-    _what: ClassVar[str]
-
-    def __init__(self, thread: LoopThread, inner: Block) -> None:
-        self._client_thread = thread
-        self._inner: Block = inner
-        self._was_opened = self._open = False
-
-    @property
-    def _thread(self) -> LoopThread:
-        """The client's event loop thread. Raises RuntimeError if this object was never opened."""
-        if not self._was_opened:
-            raise RuntimeError(f"the {self._what} is not open: use it inside `with`")
-        return self._client_thread
-
-    @property
-    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
-        return self._thread.run
-
-    def open(self) -> Self:
-        """Open this object without a ``with`` block. Call `close` when you are done."""
-        return self.__enter__()
-
-    def __enter__(self) -> Self:
-        self._was_opened = True  # set before opening: callbacks may be called at once
-        try:
-            self._client_thread.run(self._inner.__aenter__())
-        except BaseException:
-            self._was_opened = False
-            raise
-        self._open = True
-        return self
-
-    def __exit__(self, *raised: Any) -> None:
-        self._open = False
-        if self._client_thread.is_here:  # else this is a child after fork(), and the parent still uses the object
-            self._client_thread.run(self._inner.__aexit__(*raised))
-
-    def close(self) -> None:
-        """Close this object, as leaving its ``with`` block does."""
-        self.__exit__(None, None, None)
 
 
 def eager[Inner](inner: Inner, name: str, thread: LoopThread) -> Inner:
@@ -344,67 +268,3 @@ class WaitingParts:
         self.queues = BlockingQueues(client.queues, thread)
         self.transactions = BlockingTransactions(client.transactions, thread)
         self.users = BlockingUsers(client.users, thread)
-
-
-class BlockingMessage:
-    """A queue message with the fields and methods of `QueueMessage`, whose methods block.
-
-    In a coroutine that runs on the client's own thread, await the methods as you would those of `QueueMessage`.
-    """
-
-    topic: str
-    group: str
-    partition: int
-    offset: int
-    token: bytes
-    key: bytes | None
-    value: bytes | None
-    headers: tuple[tuple[str, bytes], ...]
-    timestamp_ms: int | None
-    append_time_ms: int
-    first_delivery_time_ms: int | None
-    time_ms: int
-    attempt: int
-    failures: int
-    is_settled: bool
-    lease_left_ms: int
-
-    ack = waited(QueueMessage.ack)
-    ack_and_publish = waited(QueueMessage.ack_and_publish)
-    release = waited(QueueMessage.release)
-    retry = waited(QueueMessage.retry)
-    park = waited(QueueMessage.park)
-    extend = waited(QueueMessage.extend)
-
-    def __init__(self, thread: LoopThread, inner: QueueMessage) -> None:
-        self._thread = thread
-        self._inner = inner
-
-    @property
-    def inner(self) -> QueueMessage:
-        """The wrapped asynchronous `QueueMessage`. Use it only on the client's event loop thread."""
-        return self._inner
-
-    @property
-    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
-        return (lambda work: work) if self._thread.is_current else self._thread.run
-
-    if not TYPE_CHECKING:  # the fields are declared above
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._inner, name)
-
-    def __dir__(self) -> Iterable[str]:
-        return {*super().__dir__(), *type(self).__annotations__}
-
-    def __repr__(self) -> str:
-        return repr(self._inner)
-
-    def __enter__(self) -> Self:
-        self._processing = processing(self._inner)  # trace in this thread, where the application runs
-        self._processing.__enter__()
-        return self
-
-    def __exit__(self, *raised: Any) -> None:
-        self._processing.__exit__(*raised)
-        self._thread.run(self._inner.__aexit__(*raised))

@@ -7,10 +7,10 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Unpack, overload
 
-from raftmq.client.blocking.admin import Facade, waited
+from raftmq.client.blocking.facade import Facade, Waited, waited
+from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.client import Client
 from raftmq.client.consuming.table import Changes, Table, TableOptions
-from raftmq.client.net.event_loop import LoopThread, Waited
 from raftmq.client.types import ConsumedRecord
 
 
@@ -56,8 +56,9 @@ class BlockingTable[K, V](Facade[Table[K, V]], Mapping[K, V]):
 
         changes = self._thread.run(make())
 
-        async def take() -> tuple[K, V | None] | None:
-            return await anext(changes, None)
+        async def take() -> list[tuple[K, V | None]]:
+            change = await anext(changes, None)
+            return [] if change is None else [change]
 
         return Waited(lambda: self._thread, take)
 

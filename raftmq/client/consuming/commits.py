@@ -6,9 +6,10 @@ import asyncio
 import inspect
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Literal
 
 from raftmq.client.consuming.consumer import list_offsets
@@ -59,7 +60,7 @@ class GroupSettings:
     on_lost: RebalanceCallback | None = None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class OwnedPartition:
     """The state of a partition that is assigned to this consumer group member."""
 
@@ -79,21 +80,28 @@ class OwnedPartition:
     """The records of `batch` that have not been returned to the application yet."""
     pending_end: int = 0
     """The offset after `batch`."""
-    begun: int = 0
+    begun: float = inf
     """In commit mode "before", the committed offset. Only records below it may be returned to the application."""
     committed: int = -1
     """The committed offset when this member lost the partition, or -1 if there was none."""
     former: OwnedPartition | None = None
     """The partition's state when this member last lost it. No offset has been committed since."""
-    held: int | None = None
-    """The records from this offset on belong to an open transaction."""
+    returned: int = field(init=False)
+    """The offset after the last record that was returned to the application."""
+    confirmed: int = field(init=False)
+    """The offset up to which the application itself has committed, with `commit` or in a transaction."""
+
+    def __post_init__(self) -> None:
+        self.returned = self.confirmed = self.done
 
     @property
-    def settled(self) -> int:
-        """The offset up to which this consumer has processed the partition, excluding records in an open
-        transaction.
-        """
-        return self.done if self.held is None else self.held
+    def returned_end(self) -> int:
+        """The offset to commit once all returned records are processed."""
+        return max(self.done, self.returned)
+
+    @property
+    def has_unconfirmed(self) -> bool:
+        return self.returned > self.confirmed
 
     def is_retained(self, wanted: int | None) -> bool:
         """Return whether this consumer keeps the partition: it is still assigned, and no revocation has started.
@@ -137,7 +145,7 @@ class OwnedPartition:
     def resume_from(self, former: OwnedPartition) -> None:
         """Skip the records that this consumer had already processed when it was last assigned this partition."""
         self.former = former
-        self.done = max(self.done, former.settled)
+        self.done = max(self.done, former.done)
 
 
 class PausedPartitions:
@@ -360,7 +368,12 @@ class OffsetCommitter:
             self.committed[committed.topic, committed.partition] = committed.offset
 
     async def commit(
-        self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
+        self,
+        offsets: Mapping[Partition, int],
+        metadata: CommitMetadata = "",
+        *,
+        only_advances: bool = True,
+        rewind: bool = False,
     ) -> dict[Partition, RaftmqError]:
         """Commit `offsets` for this consumer group member, and return the error of each partition that was rejected.
 
@@ -370,8 +383,9 @@ class OffsetCommitter:
         error's outcome covers all attempts.
 
         If `only_advances` is False, the application chose the offsets. All are then sent, so that the coordinator
-        rejects those that go backwards.
+        rejects those that go backwards. With `rewind`, it accepts those too.
         """
+        only_advances = only_advances and not rewind
         beside = _metadata_by_partition(metadata, offsets)
         topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
         # Read these before waiting for the lock. Afterwards, this consumer may be a new member that never read
@@ -394,6 +408,7 @@ class OffsetCommitter:
                 member_id=member_id,
                 member_epoch=member_epoch,
                 offsets=_offsets_to_proto(wanted, beside, topic_ids),
+                rewind=rewind,
             )
             try:
                 with self._reporting_eviction(member_id):
@@ -429,14 +444,14 @@ class OffsetCommitter:
 
         Raises GroupNotEmpty if the group has members, which may then process the records again.
         """
-        uncommitted = [partition for partition in left if self.committed.get(partition.key, -1) < partition.settled]
+        uncommitted = [partition for partition in left if self.committed.get(partition.key, -1) < partition.done]
         if not uncommitted:
             return
         request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
         response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=AFTERWARDS_MS)
         stored_offsets = {(stored.topic, stored.partition): stored.offset for stored in response.offsets}
         done = {
-            pending.key: pending.settled
+            pending.key: pending.done
             for pending in uncommitted
             if stored_offsets.get(pending.key, -1) == pending.committed
         }
@@ -446,7 +461,7 @@ class OffsetCommitter:
             commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
             await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
-    async def run_auto_commit(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
+    async def run_auto_commit(self, done: Callable[[], Awaitable[Mapping[Partition, int]]], interval_ms: int) -> None:
         """Run the auto-commit loop, which commits the offsets that `done` returns every `interval_ms`.
 
         After a retriable error, the next commit tries again. Other errors are raised.
@@ -454,7 +469,7 @@ class OffsetCommitter:
         while True:
             await asyncio.sleep(interval_ms / 1000)
             try:
-                await self.commit(done())
+                await self.commit(await done())
             except UnknownMember, StaleMember, FencedMember, NotFound:
                 continue  # the next heartbeat response says what this member may read
             except RaftmqError as error:

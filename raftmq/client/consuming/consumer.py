@@ -115,10 +115,11 @@ class Consumer:
     after returning all earlier records:
 
     - OffsetOutOfRange: the offset has been trimmed, or is beyond the end.
-    - UnknownTopic: the topic was deleted, even if it has since been recreated.
+    - UnknownTopic: the topic was deleted, even if it has since been recreated. Without ``until``, the next call reads
+      a recreated topic from its first record.
     - DataLoss: records cannot be read.
     - CorruptBatch: a batch fails its checksum.
-    - The last error of a partition that was unavailable for ``unavailable_timeout_ms``.
+    - The last error of a partition that was unavailable for ``unavailable_timeout_ms``. The next call waits again.
     """
 
     def __init__(
@@ -138,6 +139,8 @@ class Consumer:
         self._start = start
         self._until = until
         self._topic_id = 0
+        self._is_topic_gone = False
+        """Whether iteration has raised UnknownTopic, and goes on with the next topic of that name."""
         self._fetchers: dict[int, PartitionFetcher] = {}
         self._round_robin_order: list[PartitionFetcher] = []
         self._changed = asyncio.Event()
@@ -226,6 +229,7 @@ class Consumer:
         """Stop reading, and end any iteration in progress."""
         self._router.metadata.watchers.discard(self._add_new_partitions)
         self._round_robin_order = []
+        self._is_topic_gone = False
         self._changed.set()
         await stop(self._fetchers.values())
 
@@ -285,13 +289,19 @@ class Consumer:
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
         """Return the next batch, round-robin over the partitions. Raises StopAsyncIteration when all have ended."""
         self._loop_affinity.check()
+        if self._is_topic_gone:
+            await self._follow_recreated_topic()
         if self._records_since_yield >= RECORDS_AT_ONCE:
             self._records_since_yield = 0
             await asyncio.sleep(0)
         while True:
             self._changed.clear()
             for position, fetcher in enumerate(self._round_robin_order):
-                batch = fetcher.take_lazy_batch()
+                try:
+                    batch = fetcher.take_lazy_batch()
+                except UnknownTopic:
+                    self._is_topic_gone = self._until is None
+                    raise
                 if batch is not None:
                     self._records_since_yield += batch.count
                     self._round_robin_order = (
@@ -301,6 +311,21 @@ class Consumer:
             if all(fetcher.is_finished for fetcher in self._round_robin_order):
                 raise StopAsyncIteration
             await self._wait()
+
+    async def _follow_recreated_topic(self) -> None:
+        """Begin to read the topic that has replaced the deleted one. Raises UnknownTopic while there is none."""
+        await self._router.refresh_quietly()
+        topic = await self._router.metadata.topic(self.topic, self._partitions)
+        if self._is_topic_gone and topic.topic_id != self._topic_id:
+            partitions = select_partition_numbers(topic, self._partitions)
+            for fetcher in self._fetchers.values():
+                fetcher.stop()
+            self._is_topic_gone = False
+            self._topic_id = topic.topic_id
+            self._fetchers = {}
+            self._round_robin_order = []
+            for partition in partitions:
+                self._read(partition, 0)
 
     async def _wait(self) -> None:
         """Wait until a partition has fetched more records or has failed."""

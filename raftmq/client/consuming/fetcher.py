@@ -43,6 +43,9 @@ BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
 """The long-poll durations after a fetch that returned records, and for the fetch that keeps a connection from going
 silent (``connection_monitor.QUIET_S``). See ``PartitionFetcher._long_poll_wait_ms``."""
 
+RETRY_S = 0.2
+"""The pause after a partition has been unavailable for ``unavailable_timeout_ms``."""
+
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024
 """The number of bytes requested in the first fetch, and the minimum on a slow connection. ``max_bytes`` caps it."""
@@ -173,21 +176,22 @@ class PartitionFetcher:
     def take_lazy_batch(self) -> FetchedBatch | None:
         """Remove and return the next fetched batch, whose record objects are created lazily, or None if none is ready.
 
-        After the last batch, raise the error that stopped fetching.
+        After the last batch, raise the error that stopped fetching. A retriable error has not stopped it, and is raised
+        only once.
         """
         if self._ready:
             fetched = self._ready.popleft()
             self._ready_bytes -= fetched.size
             self._has_capacity.set()
             return fetched
-        if self.error is not None:
-            raise self.error
+        if (error := self.error) is not None:
+            if error.retriable:
+                self.error = None
+            raise error
         return None
 
     def start(self) -> None:
-        """Start fetching; after an error, continue where fetching stopped."""
-        self.error = None
-        self._last_response_at = self._last_response_at or asyncio.get_running_loop().time()
+        self._last_response_at = asyncio.get_running_loop().time()
         self._task = asyncio.create_task(self._run(), name=f"raftmq-consumer-{self.topic}-{self.partition}")
 
     def stop(self) -> asyncio.Task[None] | None:
@@ -200,7 +204,16 @@ class PartitionFetcher:
         try:
             while self._end_offset is None or self._fetch_offset < self._end_offset:
                 await self._wait_for_capacity()
-                response = await self._fetch()
+                try:
+                    response = await self._fetch()
+                except RaftmqError as error:
+                    if not error.retriable:
+                        raise
+                    self.error = error
+                    self._on_change()
+                    await asyncio.sleep(RETRY_S)
+                    continue
+                self.error = None
                 self._may_be_newer = False
                 await self._accept(response)
         except RaftmqError as error:

@@ -8,6 +8,10 @@
     one PartitionFetcher per partition ──> iteration ──> processed ──> Commits
 
 The application processes one record at a time. The current record is the one that iteration returned last.
+
+Iteration has two parts. `_begin_turn` runs in the event loop, and waits until a partition has records that may be
+returned. `_take_record` then returns them one by one on the application's thread, without a wait or a lock, until
+anything needs the loop's attention. Only that part returns records, so an interrupted wait has returned nothing.
 """
 
 from __future__ import annotations
@@ -15,10 +19,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractContextManager
+from math import inf
 from typing import Self
 
+from raftmq.client.completion.open_objects import CommitBarrier, OpenObjects
 from raftmq.client.consuming.commits import (
     CommitMetadata,
     Ends,
@@ -37,7 +44,7 @@ from raftmq.client.consuming.commits import (
 )
 from raftmq.client.consuming.fetcher import FetchSettings, PartitionFetcher, stop
 from raftmq.client.consuming.membership import Assignment, MemberSettings, Membership, Partition
-from raftmq.client.consuming.transaction_offsets import TransactionReads
+from raftmq.client.consuming.transaction_offsets import TransactionOffsets
 from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.client.net.event_loop import BatchIterator, LoopAffinity
 from raftmq.client.net.router import Router
@@ -68,8 +75,8 @@ class GroupConsumer:
     """Reads the partitions that a consumer group assigns to it.
 
     Create it with `Client.consumer`. An ``async with`` block joins and leaves the group. A record counts as *processed*
-    once the application asks for the next one, or leaves the block without an exception. The commit modes give these
-    guarantees, despite any failure of members or nodes:
+    once the application asks for the next one, or commits it. After a ``break`` or an exception, the current record is
+    therefore redelivered. The commit modes give these guarantees, despite any failure of members or nodes:
 
     - "after" (the default) commits processed records, so every record is processed at least once. After a crash, the
       records since the last commit are redelivered, possibly to another member.
@@ -78,6 +85,9 @@ class GroupConsumer:
       a whole.
     - "manual" commits when you call `commit`. The consumer itself commits only the group's starting offsets.
     - "none" never commits, so every run begins at `start`.
+
+    No commit overtakes the records that were enqueued through the same client before it. If one of those has failed,
+    nothing is committed and iteration raises its error, until the program takes that error. See `Producer.flush`.
 
     A consumer that stalls for longer than its session timeout loses its membership. Its partitions go to other members,
     and its commits are rejected. It then calls ``on_lost``, rejoins, and reads its new assignment. Blocking the event
@@ -99,6 +109,7 @@ class GroupConsumer:
         fetch: FetchSettings,
         member: MemberSettings,
         settings: GroupSettings,
+        open_objects: OpenObjects,
     ) -> None:
         self.topics = topics
         self.group = calls.group
@@ -117,12 +128,17 @@ class GroupConsumer:
         """The state of partitions that this member lost with its session."""
         self._pauses = PausedPartitions()
         self._processing_partition: OwnedPartition | None = None
-        self._processing_end_offset = 0
-        self._transaction_reads: TransactionReads | None = None
-        """The records that an open transaction has consumed, or None if there is no transaction."""
-        self._processing_done = asyncio.Event()
-        self._processing_done.set()
-        self._turn_timer: asyncio.TimerHandle | None = None
+        """The partition of the current record. It is set before the first record of a turn is returned."""
+        self._processing_ended = asyncio.Event()
+        self._transactions = TransactionOffsets(self._owned_partitions, self._committer)
+        self._barrier = CommitBarrier(open_objects)
+        self._is_commit_withheld = False
+        """Whether the last automatic commit was left out because a record had failed."""
+        self._turn_partition: OwnedPartition | None = None
+        self._turn_began_at = 0.0
+        self._may_take_until = -inf
+        """The event loop time from which `_take_record` needs `_begin_turn` first."""
+        self._time: Callable[[], float] = float
         self._round_robin_order: list[OwnedPartition] = []
         self._changed = asyncio.Event()
         self._lost_partitions: list[Partition] = []
@@ -168,6 +184,7 @@ class GroupConsumer:
         Without arguments, pause all partitions, including those assigned later.
         """
         self._pauses.add(partitions)
+        self._interrupt_turn()
 
     def resume(self, *partitions: Partition) -> None:
         """Resume returning records from these partitions, or from all partitions if none are given."""
@@ -180,14 +197,12 @@ class GroupConsumer:
         return self
 
     async def __anext__(self) -> ConsumedRecord:
-        while True:
-            self._mark_processed()
-            await self._membership.allow_overdue_heartbeat()
-            owned = await self._wait_for_ready_partition(OwnedPartition.offset_after_next)
-            if self._membership.is_valid and self._may_return_from(owned):
-                self._note_returned(owned, owned.offset_after_next())
-                return owned.pending.popleft()
-            await self._membership.wait_until_valid()
+        if self._loop_affinity.is_outside_loop():
+            self._loop_affinity.check()
+        while (record := self._take_record()) is None:
+            if not await self._begin_turn(OwnedPartition.offset_after_next):
+                raise StopAsyncIteration
+        return record
 
     def batches(self) -> AsyncIterator[ConsumedBatch]:
         """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
@@ -197,19 +212,10 @@ class GroupConsumer:
     async def next_batch(self) -> ConsumedBatch | None:
         """Return the next batch, or None once the consumer is closed. After an error or cancellation, the next call
         resumes."""
-        while True:
-            self._mark_processed()
-            await self._membership.allow_overdue_heartbeat()
-            try:
-                owned = await self._wait_for_ready_partition(lambda owned: owned.pending_end)
-            except StopAsyncIteration:
-                return None
-            batch = owned.batch
-            if self._membership.is_valid and self._may_return_from(owned) and batch is not None:
-                self._note_returned(owned, batch.next_offset)
-                owned.pending.clear()
+        while await self._begin_batch_turn():
+            if (batch := self._take_batch()) is not None:
                 return batch
-            await self._membership.wait_until_valid()
+        return None
 
     def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
@@ -235,83 +241,146 @@ class GroupConsumer:
         others are committed.
         """
         self._loop_affinity.check()
-        if self._transaction_reads is not None:
+        if self._transactions.is_open:
             raise PreconditionFailed(
                 "cannot commit while an open transaction manages this consumer's offsets: they are committed with "
                 "the transaction"
             )
         if offsets is None:
-            is_late = self._processing_partition is not None and self._processing_partition.is_lost
-            raise_first_rejection(await self._committer.commit(self._returned_offsets(), metadata))
-            if is_late:
-                raise StaleMember(
-                    "the current record's partition may have been reassigned to another consumer, so the record will "
-                    "be redelivered"
-                )
-        else:
-            topic_ids = topic_ids_of(offsets)
-            offsets = offsets_to_commit(offsets)
-            check_metadata_partitions(metadata, offsets)
-            check_may_commit(offsets, self._owned_partitions, self._processing_partition, topic_ids)
-            raise_first_rejection(await self._committer.commit(offsets, metadata, only_advances=False))
+            await self._commit_returned(metadata)
+            return
+        topic_ids = topic_ids_of(offsets)
+        offsets = dict(offsets_to_commit(offsets))
+        check_metadata_partitions(metadata, offsets)
+        current = self._processing_partition
+        await self._barrier.wait()
+        check_may_commit(offsets, self._owned_partitions, current, topic_ids)
+        chosen = {self._owned_partitions[key]: offset for key, offset in offsets.items()}
+        await self._commit_for_application(chosen, metadata, only_advances=False)
 
-    def _returned_offsets(self) -> dict[Partition, int]:
-        """Return the offset after the last record returned to the application, for each partition."""
-        offsets = {key: owned.done for key, owned in self._owned_partitions.items() if not owned.is_lost}
-        if self._processing_partition is not None and not self._processing_partition.is_lost:
-            offsets[self._processing_partition.key] = self._processing_end_offset
-        return offsets
+    async def _commit_returned(self, metadata: CommitMetadata) -> None:
+        current = self._processing_partition
+        returned = {owned: owned.returned_end for owned in self._owned_partitions.values()}
+        await self._barrier.wait()
+        is_late = current is not None and current.is_lost
+        kept = {owned: offset for owned, offset in returned.items() if not owned.is_lost}
+        await self._commit_for_application(kept, metadata, only_advances=True)
+        self._transactions.note_all_committed()
+        if is_late:
+            raise StaleMember(
+                "the current record's partition may have been reassigned to another consumer, so the record will "
+                "be redelivered"
+            )
+
+    async def _commit_for_application(
+        self, offsets: Mapping[OwnedPartition, int], metadata: CommitMetadata, *, only_advances: bool
+    ) -> None:
+        by_key = {owned.key: offset for owned, offset in offsets.items()}
+        refused = await self._committer.commit(by_key, metadata, only_advances=only_advances)
+        for owned, offset in offsets.items():
+            if owned.key not in refused:
+                owned.confirmed = max(owned.confirmed, offset)
+        self._processing_ended.set()
+        raise_first_rejection(refused)
 
     def _may_return_from(self, owned: OwnedPartition) -> bool:
         return not owned.is_leaving and owned.key not in self._pauses
 
-    def _note_returned(self, owned: OwnedPartition, after: int) -> None:
-        """Record that the application has received a partition's records up to the offset `after`, exclusive.
+    def _take_record(self) -> ConsumedRecord | None:
+        """Mark the current record as processed and return the next one, or return None if `_begin_turn` is due.
 
-        Once a batch is used up, or has taken TURN_S, the other partitions are served first.
+        Any thread may call this. Everything after the last call is one atomic step: see ``mailbox``.
         """
-        self._processing_partition = owned
-        self._processing_end_offset = after
-        self._processing_done.clear()
-        self._membership.processing_since = asyncio.get_running_loop().time()
-        if self._transaction_reads is not None:
-            self._transaction_reads.add(owned, after)
-        if after == owned.pending_end:
-            self._end_partition_turn(owned)
-        elif self._turn_timer is None:
-            self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._end_partition_turn, owned)
+        owned = self._processing_partition
+        if owned is None:
+            return None
+        pending = owned.pending
+        left = len(pending)
+        now = self._time()
+        if not pending or now >= self._may_take_until or owned.is_leaving or pending[0].offset >= owned.begun:
+            return None
+        record = pending[0]
+        if owned.returned > owned.done:
+            owned.done = owned.returned
+        owned.returned = record.offset + 1 if left > 1 else owned.pending_end
+        self._membership.processing_since = now
+        del pending[0]
+        return record
 
-    def _end_partition_turn(self, owned: OwnedPartition) -> None:
-        if self._turn_timer is not None:
-            self._turn_timer.cancel()
-            self._turn_timer = None
-        self._round_robin_order = sorted(self._round_robin_order, key=lambda other: other is owned)
+    def _take_batch(self) -> ConsumedBatch | None:
+        """Return the batch that `_begin_batch_turn` has found, or None if that is due again. See `_take_record`."""
+        owned = self._processing_partition
+        taken: deque[ConsumedRecord] = deque()
+        now = self._time()
+        if owned is None or now >= self._may_take_until or owned.is_leaving:
+            return None
+        owned.pending = taken
+        owned.returned = owned.pending_end
+        self._membership.processing_since = now
+        return owned.batch
+
+    async def _begin_batch_turn(self) -> bool:
+        return await self._begin_turn(lambda owned: owned.pending_end)
+
+    async def _begin_turn(self, after: Callable[[OwnedPartition], int]) -> bool:
+        """Mark the current record as processed, and wait until a partition has records that may be returned. Return
+        False once the consumer is closed.
+
+        `after` gives the offset after the records that will be returned next.
+        """
+        self._loop_affinity.check()
+        while True:
+            self._mark_processed()
+            self._rotate_partitions()
+            await self._membership.allow_overdue_heartbeat()
+            owned = await self._wait_for_ready_partition(after)
+            if owned is None:
+                return False
+            if self._membership.is_valid and self._may_return_from(owned) and not self._is_closed:
+                break
+            await self._membership.wait_until_valid()
+        if owned is not self._turn_partition or self._time() >= self._turn_began_at + TURN_S:
+            self._turn_partition, self._turn_began_at = owned, self._time()
+        self._processing_partition = owned
+        self._may_take_until = min(self._turn_began_at + TURN_S, self._membership.undisturbed_until)
+        return True
+
+    def _interrupt_turn(self) -> None:
+        """Have the next record wait for `_begin_turn`, which looks at everything. Any thread may call this."""
+        self._may_take_until = -inf
+
+    def _rotate_partitions(self) -> None:
+        """Serve the other partitions first once a batch is used up, or has taken TURN_S."""
+        owned = self._turn_partition
+        if owned is not None and (not owned.pending or self._time() >= self._turn_began_at + TURN_S):
+            self._turn_partition = None
+            self._round_robin_order = sorted(self._round_robin_order, key=lambda other: other is owned)
 
     def _mark_processed(self) -> None:
         """Mark the records returned so far as processed, because the application is asking for the next one."""
-        self._membership.processing_since = None
-        if self._processing_partition is not None:
-            self._processing_partition.done = max(self._processing_partition.done, self._processing_end_offset)
-            present = self._owned_partitions.get(self._processing_partition.key)
-            if present is not None and present.former is self._processing_partition:
-                present.resume_from(self._processing_partition)
-            self._processing_partition = None
-            if self._transaction_reads is None:
-                self._processing_done.set()
+        owned = self._processing_partition
+        self._end_processing()
+        if owned is not None:
+            owned.done = owned.returned_end
+            present = self._owned_partitions.get(owned.key)
+            if present is not None and present.former is owned and not self._transactions.is_used:
+                present.resume_from(owned)
 
-    async def _wait_for_ready_partition(self, after: Callable[[OwnedPartition], int]) -> OwnedPartition:
-        """Wait for the next partition with a record that may be returned to the application, and return it.
+    def _end_processing(self) -> None:
+        self._interrupt_turn()
+        self._processing_partition = self._membership.processing_since = None
+        self._processing_ended.set()
 
-        `after` gives the offset after the records that will be returned. Raises StopAsyncIteration once the consumer is
-        closed.
-        """
-        self._loop_affinity.check()
+    async def _wait_for_ready_partition(self, after: Callable[[OwnedPartition], int]) -> OwnedPartition | None:
+        """Return the next partition with a record that may be returned, or None once the consumer is closed."""
         while True:
             self._changed.clear()
             if self._error is not None:
                 raise self._error
             if self._is_closed:
-                raise StopAsyncIteration
+                return None
+            if self._is_commit_withheld:
+                self._barrier.check()
             ready = next(
                 (
                     owned
@@ -346,14 +415,13 @@ class GroupConsumer:
                 error.reason,
                 error.message,
             )
-            owned.fetcher.start()
             return False
 
     async def _precommit_if_at_most_once(self, owned: OwnedPartition, after: int) -> bool:
         """Return whether the records below the offset `after` may be returned to the application. With at-most-once
         delivery (commit mode "before"), this commits that offset first, and returns True only if the commit succeeds.
         """
-        if self._settings.commit == "before" and after > owned.begun:
+        if after > owned.begun:
             try:
                 if await self._committer.commit({owned.key: after}):
                     return False
@@ -372,15 +440,15 @@ class GroupConsumer:
             if self._settings.start == "latest":
                 self._ends = await high_watermarks(self._router, self._settings, self.topics)
         self._is_closed = False
+        self._time = asyncio.get_running_loop().time
+        self._barrier.open()
         self._tasks = [asyncio.create_task(self._reconcile(), name=f"raftmq-rebalance-{self.group}")]
         if self._settings.commit == "after":
             self._tasks.append(asyncio.create_task(self._auto_commit(), name=f"raftmq-commit-{self.group}"))
         self._membership.start()
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
-            self._mark_processed()
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
@@ -391,14 +459,13 @@ class GroupConsumer:
         """
         has_overslept = self._membership.is_expired_by_loop_stall  # read first: the next heartbeat may reset it
         self._is_closed = True
+        self._end_processing()
         self._changed.set()
         tasks = self._tasks
         self._tasks = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._processing_partition = self._membership.processing_since = None
-        self._processing_done.set()
         unsettled = self._possibly_uncommitted(has_overslept or self._membership.is_expired_by_loop_stall)
         try:
             if self._owned_partitions:
@@ -410,9 +477,10 @@ class GroupConsumer:
             await self._membership.stop()
             if not self._is_static_member:
                 await self._membership.leave()
-        if unsettled:
+        if unsettled and await self._are_records_stored():
             with contextlib.suppress(RaftmqError):
                 await self._committer.commit_after_leaving(unsettled)
+        self._barrier.close()
 
     def _possibly_uncommitted(self, has_overslept: bool) -> list[OwnedPartition]:
         """Return the partitions whose processed offsets may still be uncommitted because the consumer group session
@@ -423,7 +491,7 @@ class GroupConsumer:
         """
         left = {**self._formerly_owned, **self._owned_partitions}
         self._formerly_owned = {}
-        if self._settings.commit != "after" or not has_overslept:
+        if not self._commits_automatically or not has_overslept:
             return []
         for key, owned in self._owned_partitions.items():
             owned.committed = self._committer.committed.get(key, -1)
@@ -447,6 +515,7 @@ class GroupConsumer:
     def _fail(self, error: BaseException) -> None:
         """Record the fatal `error` that keeps this consumer out of its consumer group, and wake the iteration."""
         self._error = error
+        self._interrupt_turn()
         self._changed.set()
 
     def _partitions_in_use(self) -> Assignment:
@@ -516,10 +585,12 @@ class GroupConsumer:
         leaving = [self._owned_partitions[key] for key in keys]
         for owned in leaving:
             owned.is_leaving = True
-        if worked_on := [owned for owned in leaving if owned is self._processing_partition or owned.held is not None]:
+        if worked_on := list(filter(self._is_worked_on, leaving)):
             try:
                 async with asyncio.timeout(self._settings.revoke_wait_ms / 1000):
-                    await self._processing_done.wait()
+                    while any(map(self._is_worked_on, worked_on)):
+                        self._processing_ended.clear()
+                        await self._processing_ended.wait()
             except TimeoutError:
                 _log.warning(
                     "group %s: work on a record of %s/%d took longer than %.0f s after the partition was revoked "
@@ -531,18 +602,22 @@ class GroupConsumer:
         await run_callback(self._settings.on_revoked, [owned.key for owned in leaving if not owned.is_revoked])
         for owned in leaving:
             owned.is_revoked = True
-        try:
-            if self._settings.commit == "after":
-                await self._committer.commit({owned.key: owned.settled for owned in leaving if not owned.is_lost})
-        except UnknownMember, StaleMember, NotFound:
-            pass  # the partition already belongs to another member, or was deleted
+        await self._transactions.take_back_commits()
+        with contextlib.suppress(UnknownMember, StaleMember, NotFound):  # another member has it, or it was deleted
+            await self._committer.commit(await self._processed_offsets(leaving))
         await self._remove_partitions(keys)
         self._membership.confirm()
+
+    def _is_worked_on(self, owned: OwnedPartition) -> bool:
+        """Return whether a partition has the current record, or records that wait for a transaction."""
+        is_uncommitted = self._transactions.is_used and owned.has_unconfirmed
+        return not self._is_closed and (owned is self._processing_partition or is_uncommitted)
 
     async def _remove_partitions(self, keys: Collection[Partition]) -> None:
         removed = [self._owned_partitions.pop(key) for key in tuple(keys) if key in self._owned_partitions]
         for owned in removed:
-            owned.is_lost = True
+            owned.is_leaving = owned.is_lost = True
+            self._transactions.note_removed(owned)
         self._round_robin_order = [owned for owned in self._round_robin_order if owned not in removed]
         self._pauses.forget(keys)
         await stop(owned.fetcher for owned in removed)
@@ -564,8 +639,7 @@ class GroupConsumer:
                 # one.
                 raise_first_rejection(await self._committer.commit(starts))
                 starts = {key: self._committer.committed.get(key, start) for key, start in starts.items()}
-                if self._settings.commit == "after":
-                    await self._commit_regained(new)
+                await self._commit_regained(new)
             if not new.items() <= self._target_assignment.items() or self._membership.member_id != member_id:
                 self._due.set()
                 return  # some partitions were revoked in the meantime, so check again
@@ -596,15 +670,18 @@ class GroupConsumer:
     def _previous_ownership(self, key: Partition, topic_id: int) -> OwnedPartition | None:
         """Return the state in which this consumer lost a partition, unless an offset was committed or reset since."""
         former = self._formerly_owned.get(key)
-        if former is None or self._settings.commit not in ("after", "none") or former.topic_id != topic_id:
+        may_skip = self._commits_automatically or self._settings.commit == "none"
+        if former is None or not may_skip or former.topic_id != topic_id:
             return None
         return former if former.committed == self._committer.committed.get(key, -1) else None
 
     async def _commit_regained(self, new: Assignment) -> None:
         """Commit the records that this consumer processed, but could not commit, before it lost partitions of `new`."""
         regained = [
-            (former, former.settled) for key in new if (former := self._previous_ownership(key, new[key])) is not None
+            (former, former.done) for key in new if (former := self._previous_ownership(key, new[key])) is not None
         ]
+        if not (regained and await self._are_records_stored() and self._commits_automatically):
+            return
         with contextlib.suppress(RaftmqError):  # the commit is tried again in the background
             await self._committer.commit({former.key: offset for former, offset in regained})
         for former, offset in regained:
@@ -621,7 +698,7 @@ class GroupConsumer:
         former = self._previous_ownership(key, topic_id)
         self._formerly_owned.pop(key, None)
         if former is not None:
-            start = max(start, former.settled)
+            start = max(start, former.done)
         fetcher = PartitionFetcher(
             *key,
             self._router,
@@ -631,60 +708,72 @@ class GroupConsumer:
             on_change=self._changed.set,
             topic_id=topic_id,
         )
-        self._owned_partitions[key] = OwnedPartition(key, fetcher, start, topic_id, former=former)
+        begun = 0 if self._settings.commit == "before" else inf
+        self._owned_partitions[key] = OwnedPartition(key, fetcher, start, topic_id, begun=begun, former=former)
         fetcher.start()
 
     # -- commits ---------------------------------------------------------------------------------------------------
 
+    @property
+    def _commits_automatically(self) -> bool:
+        return self._settings.commit == "after" and not self._transactions.is_used
+
     async def _auto_commit(self) -> None:
         """Commit the offsets of the processed records every ``commit_interval_ms``."""
 
-        def processed_offsets() -> dict[Partition, int]:
-            return {key: owned.settled for key, owned in self._owned_partitions.items() if not owned.is_leaving}
+        def processed_offsets() -> Awaitable[dict[Partition, int]]:
+            return self._processed_offsets([owned for owned in self._owned_partitions.values() if not owned.is_leaving])
 
         try:
             await self._committer.run_auto_commit(processed_offsets, self._settings.commit_interval_ms)
         except RaftmqError as error:
             self._fail(error)
 
+    async def _processed_offsets(self, partitions: Collection[OwnedPartition]) -> dict[Partition, int]:
+        """Return the offsets that may be committed automatically, once the records that they led to are stored."""
+        processed = {owned: owned.done for owned in partitions}
+        if self._commits_automatically and await self._are_records_stored() and self._commits_automatically:
+            return {owned.key: offset for owned, offset in processed.items() if not owned.is_lost}
+        return {}
+
+    async def _are_records_stored(self) -> bool:
+        """Wait for the records that the client has enqueued so far, and return whether a commit may follow them."""
+        try:
+            async with asyncio.timeout(self._settings.revoke_wait_ms / 1000):
+                await self._barrier.wait()
+        except TimeoutError:
+            _log.warning("group %s: offsets are not committed while earlier records are unsent", self.group)
+            return False
+        except RaftmqError:
+            self._is_commit_withheld = True
+            self._interrupt_turn()
+            self._changed.set()
+            return False
+        self._is_commit_withheld = False
+        return True
+
     # -- for transactions ------------------------------------------------------------------------------------------
 
-    def _begin_transaction(self) -> None:
-        """Begin tracking consumed records, including the current one, for a transaction. They count as processed only
-        when it commits.
-        """
+    def _check_free_for_transaction(self) -> None:
         self._loop_affinity.check()
         if self._settings.commit not in ("after", "manual"):
             text = f'commit="{self._settings.commit}" cannot be used with transactions: remove it'
             raise InvalidArgument(text, field="consumer")
-        if self._transaction_reads is not None:
+        if self._transactions.is_open:
             raise PreconditionFailed("this consumer is already in use by another open transaction")
-        self._transaction_reads = TransactionReads()
-        if self._processing_partition is not None:
-            self._transaction_reads.add(self._processing_partition, self._processing_end_offset)
+
+    async def _begin_transaction(self) -> None:
+        """Begin a transaction. The caller must call `_end_transaction`, also if this raises."""
+        await self._transactions.begin(has_committed_automatically=self._commits_automatically)
 
     async def _commit_in_transaction(self, transaction: types_pb2.Transaction) -> None:
-        """Add the consumed offsets to the transaction. If this raises, as with StaleMember, the caller must abort."""
-        assert self._transaction_reads is not None
-        self._transaction_reads.check()
-        if self._transaction_reads.ends:
-            await self._committer.commit_in_transaction(transaction, self._transaction_reads.ends)
-            # Any member that has fetched the committed offsets in the meantime, including this one, starts before these
-            # records. From now on, the coordinator withholds the offsets until the transaction ends.
-            self._transaction_reads.check()
+        await self._barrier.wait()
+        await self._transactions.commit(transaction)
 
     def _end_transaction(self, *, is_committed: bool) -> None:
-        """End the transaction. If it was aborted or its outcome is unknown, its records are redelivered unless the
-        consumer group has committed their offsets.
-        """
-        reads = self._transaction_reads
-        self._transaction_reads = None
-        assert reads is not None
         if is_committed:
-            self._committer.committed.update(reads.ends)
             self._mark_processed()
         else:
-            self._processing_partition = self._membership.processing_since = None
+            self._end_processing()
             self._due.set()
-        reads.end(is_committed=is_committed)
-        self._processing_done.set()
+        self._transactions.end(is_committed=is_committed)

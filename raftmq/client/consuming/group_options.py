@@ -7,6 +7,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, Unpack, get_args
 
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.consuming.commits import (
     CommitMode,
     GroupSettings,
@@ -92,7 +93,7 @@ class GroupOptions(TypedDict, total=False):
 
 
 def group_consumer(
-    router: Router, topics: tuple[str, ...], group: str, **options: Unpack[GroupOptions]
+    router: Router, open_objects: OpenObjects, topics: tuple[str, ...], group: str, **options: Unpack[GroupOptions]
 ) -> GroupConsumer:
     """Validate the options, and create a group consumer. See `Client.group_consumer`."""
     _reject_unknown_options(options)
@@ -136,7 +137,9 @@ def group_consumer(
         on_lost=options.get("on_lost"),
     )
     kind = TracedGroupConsumer if is_tracing() else GroupConsumer
-    return kind(topics, router, CoordinatorClient(router, group), FetchSettings(**fetch), member, settings)
+    return kind(
+        topics, router, CoordinatorClient(router, group), FetchSettings(**fetch), member, settings, open_objects
+    )
 
 
 def _reject_unknown_options(options: Mapping[str, object]) -> None:

@@ -114,6 +114,16 @@ class Membership:
         """
         return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
 
+    @property
+    def undisturbed_until(self) -> float:
+        """The event loop time at which the session may expire, or `allow_overdue_heartbeat` has work to do."""
+        is_excused = self._excused_heartbeat_at == self._began
+        return self._valid_until if is_excused else min(self._valid_until, self._heartbeat_overdue_at)
+
+    @property
+    def _heartbeat_overdue_at(self) -> float:
+        return self._began + 1.2 * self._heartbeat_wait_ms / 1000
+
     async def wait_until_valid(self) -> None:
         """Wait until the consumer group session is valid or the membership has ended."""
         while not self.is_valid and not self._has_ended:
@@ -132,8 +142,7 @@ class Membership:
 
         Without this, no heartbeat would be sent between records, because iteration never waits while records are ready.
         """
-        loop = asyncio.get_running_loop()
-        is_due = loop.time() - self._began > 1.2 * self._heartbeat_wait_ms / 1000
+        is_due = asyncio.get_running_loop().time() >= self._heartbeat_overdue_at
         if self.epoch == 0 or not is_due or self._excused_heartbeat_at == self._began:
             return
         self._excused_heartbeat_at = self._began
@@ -287,8 +296,8 @@ class Membership:
             instance_id=settings.instance_id,
             owned=assignment_to_proto({*self._assigned.items(), *self._owner._partitions_in_use().items()}),
         )
-        if self.processing_since is not None:
-            processing_s = asyncio.get_running_loop().time() - self.processing_since
+        if (processing_since := self.processing_since) is not None:
+            processing_s = max(0.0, asyncio.get_running_loop().time() - processing_since)
             request.processing_time.FromMilliseconds(int(processing_s * 1000))
         if self.epoch == 0:
             request.topics.extend(settings.topics)

@@ -22,11 +22,13 @@ from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.net.router import Router
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
-from raftmq.errors import InternalError, InvalidArgument, RaftmqError, Unavailable
+from raftmq.errors import InternalError, InvalidArgument, RaftmqError, Unavailable, UnknownTopic
 
 _log = logging.getLogger("raftmq.client.table")
 
 _VALUE = ConsumedRecord._fields.index("value")
+RECREATION_POLL_S = 1.0
+"""How often a table looks whether its deleted topic exists again."""
 TOMBSTONES_MAX = 1_000
 """A table that remembers this many tombstones starts to forget those that it no longer needs."""
 
@@ -49,8 +51,8 @@ class Table[K, V](Mapping[K, V]):
 
     The table survives leader changes and node failures. While the cluster is unavailable, it serves its last known
     values, and it resumes automatically; use `caught_up` to make sure that it is current. After a fatal error, every
-    use raises that error. Fatal errors are those of a `Consumer`, such as UnknownTopic if the topic was deleted, and
-    InvalidArgument if the key function cannot decode a key.
+    use raises that error. Fatal errors are those of a `Consumer`, and InvalidArgument if the key function cannot
+    decode a key. A deleted topic gives UnknownTopic only until it has been created again and loaded.
 
     Records without a key are ignored. A key can have records in several partitions, if partitions were added or
     producers use different partitioners. The record that was appended last then wins.
@@ -79,6 +81,8 @@ class Table[K, V](Mapping[K, V]):
         self._tombstone_cleanup_task: asyncio.Task[None] | None = None
         self._read_task: asyncio.Task[None] | None = None
         self._error: RaftmqError | None = None
+        self._reload_ends: Mapping[int, int] = {}
+        """The high watermarks up to which a recreated topic is loaded before the table serves it."""
         self._change_iterators: WeakSet[Changes[K, V]] = WeakSet()
 
     # -- looking things up
@@ -194,10 +198,33 @@ class Table[K, V](Mapping[K, V]):
                     self._error = failure
                     self._reader.wake_offset_waiters(failure)
                     self._wake_change_iterators()
-                    return
+                    if not isinstance(failure, UnknownTopic):
+                        return
+                    await self._begin_reload()
+                    continue
                 _log.warning("%s: a partition does not answer, the table may be behind: %s", self.topic, failure)
                 self._reader.wake_offset_waiters(failure)
-                self._reader.restart_failed_fetches()
+
+    async def _begin_reload(self) -> None:
+        """Wait until the deleted topic is created again, and begin to read it. The error ends once it is loaded."""
+        while True:
+            await self._reader.close()
+            await asyncio.sleep(RECREATION_POLL_S)
+            self._reader = _TableReader(self.topic, self._router, self._fetch_settings)
+            with suppress(RaftmqError):
+                await self._reader.__aenter__()
+                self._reload_ends = await self._reader.high_watermarks()
+                break
+        for changes in self._change_iterators:
+            changes.note(self._records)
+        self._records = {}
+        self._tombstones = {}
+        self._reader.on_progress = self._end_reload_if_loaded
+
+    def _end_reload_if_loaded(self) -> None:
+        if self._reader.has_reached_offsets(self._reload_ends):
+            self._reader.on_progress = None
+            self._error = None
 
     async def _forget_tombstones(self) -> None:
         """Drop tombstones from memory once no older value for their keys can still arrive.
@@ -297,6 +324,7 @@ class _TableReader(Consumer):
 
     def __init__(self, topic: str, router: Router, settings: FetchSettings) -> None:
         super().__init__(topic, router, settings, partitions=None, start="earliest", until=None)
+        self.on_progress: Callable[[], None] | None = None
         self._offset_waiters: list[tuple[Mapping[int, int], asyncio.Future[None]]] = []
         """The pending waits, each for all records before given offsets."""
 
@@ -312,7 +340,7 @@ class _TableReader(Consumer):
 
     async def has_returned(self, ends: Mapping[int, int]) -> None:
         """Wait until all records before the offsets `ends` have been read and applied to the table."""
-        if not self._has_reached_offsets(ends):
+        if not self.has_reached_offsets(ends):
             reached: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._offset_waiters.append((ends, reached))
             await reached
@@ -321,6 +349,8 @@ class _TableReader(Consumer):
         """Wake the callers whose target offsets the table has now reached. With an `error`, fail all waiting
         callers.
         """
+        if error is None and self.on_progress is not None:
+            self.on_progress()
         waits = self._offset_waiters
         self._offset_waiters = []
         for ends, reached in waits:
@@ -328,22 +358,16 @@ class _TableReader(Consumer):
                 continue  # cancelled
             if error is not None:
                 reached.set_exception(error.copy())
-            elif self._has_reached_offsets(ends):
+            elif self.has_reached_offsets(ends):
                 reached.set_result(None)
             else:
                 self._offset_waiters.append((ends, reached))
-
-    def restart_failed_fetches(self) -> None:
-        """Restart fetching from the partitions that failed to respond."""
-        for fetcher in self._fetchers.values():
-            if fetcher.error is not None:
-                fetcher.start()
 
     async def _wait(self) -> None:
         self.wake_offset_waiters()  # the last offsets may have no records, so no batch would complete the waits
         await super()._wait()
 
-    def _has_reached_offsets(self, ends: Mapping[int, int]) -> bool:
+    def has_reached_offsets(self, ends: Mapping[int, int]) -> bool:
         return all(
             partition in self._fetchers and self._fetchers[partition].has_returned_up_to(end)
             for partition, end in ends.items()

@@ -29,7 +29,9 @@ class TracedConsumer(Consumer):
 class TracedGroupConsumer(GroupConsumer):
     """A group consumer that creates one "receive" span per fetched batch."""
 
-    def _note_returned(self, owned: OwnedPartition, after: int) -> None:
-        if owned.batch is not None and len(owned.pending) == len(owned.batch.records):
+    def _ensure_record_ready(self, owned: OwnedPartition) -> bool:
+        before = owned.batch
+        is_ready = super()._ensure_record_ready(owned)
+        if owned.batch is not None and owned.batch is not before:
             require_tracing().received(owned.batch.records, self.group, time_ns())
-        super()._note_returned(owned, after)
+        return is_ready

@@ -1,4 +1,4 @@
-"""Provides asyncio helpers: checks for the right loop and process, shared tasks, a loop thread, and iterators."""
+"""Provides asyncio helpers: checks for the right loop and process, shared tasks, and iterators."""
 
 from __future__ import annotations
 
@@ -8,14 +8,11 @@ import inspect
 import os
 import select
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn, Self
 
-from raftmq.client.callbacks import ThreadPerCallExecutor, run_in_thread
 from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 
@@ -171,112 +168,6 @@ class SingleFlight[Result]:
             task.exception()  # Marks the error as retrieved: callers that still wait get it by `result`.
 
 
-class LoopThread:
-    """Runs an event loop on a daemon thread.
-
-    If an application callback calls ``sys.exit`` on this thread, that would end only the thread. So SystemExit is
-    raised instead in every application thread that is waiting for the client, or else in the next one that waits.
-    """
-
-    def __init__(self) -> None:
-        check_not_monkey_patched()
-        self._owner_pid = os.getpid()
-        self._loop = asyncio.new_event_loop()
-        self._waiter_futures: set[Future[Any]] = set()
-        """One future for each application thread that waits in `run`."""
-        self._exit_exception: BaseException | None = None
-        self._interrupted_waiters: frozenset[Future[Any]] = frozenset()
-        """The waits that were interrupted to raise `_exit_exception`."""
-        self._is_exit_pending = False
-        """Whether `_exit_exception` still has to be raised in an application thread."""
-        self._is_stopping = False
-        self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
-        self._thread.start()
-
-    def _run_loop(self) -> None:
-        while not self._is_stopping:
-            try:
-                self._loop.run_forever()
-            except (SystemExit, KeyboardInterrupt) as error:
-                self.leave(error)  # the loop keeps running, since the application has yet to close what it opened
-
-    @property
-    def is_here(self) -> bool:
-        """Whether the event loop thread runs in this process. After fork(), the child has this object but not the
-        thread.
-        """
-        return self._owner_pid == os.getpid()
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the caller runs on this thread."""
-        return threading.current_thread() is self._thread
-
-    def run[R](self, work: Coroutine[Any, Any, R]) -> R:
-        """Wait for the result of `work`, and cancel it if the wait is interrupted."""
-        if not self.is_here:
-            work.close()
-            refuse_after_fork()
-        if self.is_current:
-            work.close()
-            raise RuntimeError(
-                "a callback that runs on the client's thread cannot wait for the client, because that would "
-                "deadlock: make blocking calls from another thread"
-            )
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        self._waiter_futures.add(future)
-        try:
-            result = future.result()
-        except BaseException:
-            if future in self._interrupted_waiters and self._exit_exception is not None:
-                raise self._exit_exception from None
-            future.cancel()
-            raise
-        finally:
-            self._waiter_futures.discard(future)
-        self.raise_exit()
-        return result
-
-    def leave(self, error: BaseException) -> None:
-        """Raise `error`, such as a callback's SystemExit, in the application threads that are waiting for the client.
-
-        This happens only once. Later waits are not interrupted, so that the application can close everything.
-        """
-        if self._exit_exception is None:
-            self._exit_exception = error
-            waits = tuple(self._waiter_futures)
-            self._interrupted_waiters = frozenset(waits)
-            ended = [future.cancel() for future in waits]
-            self._is_exit_pending = True not in ended
-
-    def raise_exit(self) -> None:
-        """Raise the pending exception, such as SystemExit, that an application callback raised to exit the program.
-
-        The exception is raised only once.
-        """
-        if self._is_exit_pending and self._exit_exception is not None:
-            self._is_exit_pending = False
-            raise self._exit_exception
-
-    async def aside[R](self, work: Callable[[], R], pool: Executor | None = None) -> R:
-        """Run `work` outside the event loop, on `pool` or a new thread, so that it can make blocking client calls."""
-        return await run_in_thread(work, pool or ThreadPerCallExecutor())
-
-    def soon(self, callback: Callable[[], None]) -> None:
-        if not self.is_here:
-            refuse_after_fork()
-        self._loop.call_soon_threadsafe(callback)
-
-    def stop(self) -> None:
-        try:
-            self.run(self._loop.shutdown_asyncgens())
-        finally:
-            self._is_stopping = True
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            self._loop.close()
-
-
 class BatchIterator:
     """An asynchronous iterator over the batches that `take` returns, until it returns None."""
 
@@ -294,45 +185,3 @@ class BatchIterator:
 
     async def aclose(self) -> None:
         """Do nothing. This method exists for ``contextlib.aclosing``, as on generators."""
-
-
-class Waited[T]:
-    """A blocking iterator that gets each item by running the coroutine `take` on an event loop thread. It ends when
-    `take` returns None.
-
-    An exception from a signal handler, such as Ctrl-C, can interrupt the wait just after `take` has returned an object.
-    The next call then returns that object.
-    """
-
-    def __init__(self, thread: Callable[[], LoopThread], take: Callable[[], Coroutine[Any, Any, T | None]]) -> None:
-        self._thread = thread
-        self._take = take
-        self._buffered_items: deque[T] = deque()
-
-    @property
-    def has_unseen(self) -> bool:
-        """Whether an item has been fetched but not yet returned to the application."""
-        return bool(self._buffered_items)
-
-    def forget_unseen(self) -> None:
-        self._buffered_items.clear()
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> T:
-        while True:
-            try:
-                return self._buffered_items.popleft()
-            except IndexError:
-                if not self._thread().run(self._buffer_next_item()):
-                    raise StopIteration from None
-
-    async def _buffer_next_item(self) -> bool:
-        item = await self._take()
-        if item is not None:
-            self._buffered_items.append(item)
-        return item is not None
-
-    def close(self) -> None:
-        """Do nothing. This method exists for ``contextlib.closing``, as on generators."""

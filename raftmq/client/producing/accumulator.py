@@ -8,10 +8,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from itertools import repeat
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from raftmq.client.completion.handler_records import HandlerRecords
+from raftmq.client.producing.receipts import Receiver
 from raftmq.client.types import Acks, BatchReceipt, Compression, RecordReceipt, make_rows
 from raftmq.core.records.batch import COUNT_MAX, FLAG_TRANSACTIONAL, build_batch, decode_records
 from raftmq.core.records.protobuf_wire import encode_records
@@ -68,8 +69,12 @@ class EncodedRecords:
     """The highest priority of the records."""
 
 
+type OutgoingRecord = tuple[bytes, int, int, int, bytes | None, int | None]
+"""One validated record: its encoding and size as in `EncodedRecords`, timestamp, priority, key and partition."""
+
+
 class ProducerBatch:
-    """A batch of records that a producer sends to one partition, with the futures for their acknowledgements.
+    """A batch of records that a producer sends to one partition, with the receivers of their results.
 
     A batch is open (`add`), then sealed (`seal`), then numbered if the producer is idempotent (`assign_sequence`). It
     ends exactly once, with `succeed` or `fail`.
@@ -79,7 +84,7 @@ class ProducerBatch:
         self,
         settings: ProducerSettings,
         on_finished: Callable[[ProducerBatch], None],
-        whole: asyncio.Future[BatchReceipt] | None = None,
+        whole: Receiver[BatchReceipt] | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.created = loop.time()
@@ -102,18 +107,17 @@ class ProducerBatch:
         """Why the last attempt was rejected. An attempt that the end of the delivery time cuts short does not count."""
         self.error: RaftmqError | None = None
         """The error with which the batch has failed permanently."""
-        self.is_unawaited = False
-        """Whether the batch has failed while nothing waited for one of its receipts."""
-        # Equivalent to the loop's ``create_future``, but without a Python function call per future.
-        self._create_future: Callable[[], asyncio.Future[Any]] = partial(asyncio.Future, loop=loop)
-        self.finished: asyncio.Future[None] = self._create_future()
+        self.finished: asyncio.Future[None] = loop.create_future()
         self.whole = whole
+        """The receiver of a batch that was enqueued as a whole. Its records have no `receivers`."""
+        self.receivers: list[Receiver[RecordReceipt]] = []
+        self.owners: list[HandlerRecords | None] = []
+        """For each receiver, the handler that has enqueued its record, if any has."""
         self._records: list[bytes] = []
         self._plain_keys: list[bytes | None] = []
         self._plain_values: list[bytes] = []
         """Plain records, which are encoded all at once. They follow `_records`."""
         self._first_timestamp_ms = self._last_timestamp_ms = self._priority = 0
-        self._futures: list[asyncio.Future[RecordReceipt]] = []
         self._on_finished = on_finished
         self._settings = settings
 
@@ -128,13 +132,11 @@ class ProducerBatch:
         self.count += records.count
         self.size += records.size
 
-    def add_with_future(
-        self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
-    ) -> asyncio.Future[RecordReceipt]:
-        """Add one encoded record to the batch, and return a future for its acknowledgement.
-
-        Either all records of a batch have a future, or none has.
-        """
+    def add_record(
+        self, record: OutgoingRecord, receiver: Receiver[RecordReceipt], owner: HandlerRecords | None
+    ) -> None:
+        """Add one encoded record. Either all records of a batch have a receiver, or none has."""
+        data, size, timestamp_ms, priority, _, _ = record
         self._encode_plain()
         self._records.append(data)
         if not self.count:
@@ -144,19 +146,24 @@ class ProducerBatch:
             self._priority = priority
         self.count += 1
         self.size += size
-        future = self._create_future()
-        self._futures.append(future)
-        return future
+        self.receivers.append(receiver)
+        self.owners.append(owner)
 
-    def add_plain(self, value: bytes, key: bytes | None, size: int) -> asyncio.Future[RecordReceipt]:
-        """Add a record that has only a value and an optional key, and return a future for its acknowledgement."""
+    def add_plain(
+        self,
+        value: bytes,
+        key: bytes | None,
+        size: int,
+        receiver: Receiver[RecordReceipt],
+        owner: HandlerRecords | None,
+    ) -> None:
+        """Add a record that has only a value and an optional key."""
         self._plain_values.append(value)
         self._plain_keys.append(key)
         self.count += 1
         self.size += size
-        future = self._create_future()
-        self._futures.append(future)
-        return future
+        self.receivers.append(receiver)
+        self.owners.append(owner)
 
     def _encode_plain(self) -> None:
         if self._plain_values:
@@ -213,8 +220,8 @@ class ProducerBatch:
         records = decode_records(self.message.header, self.message.records)
         middle = self.count // 2
         second_size = sum(record.ByteSize() for record in records[middle:])
-        first = self._build_sub_batch(records[:middle], self._futures[:middle], self.size - second_size)
-        second = self._build_sub_batch(records[middle:], self._futures[middle:], second_size)
+        first = self._build_sub_batch(records, slice(middle), self.size - second_size)
+        second = self._build_sub_batch(records, slice(middle, None), second_size)
 
         def on_half_finished(_: asyncio.Future[None]) -> None:
             if first.finished.done() and second.finished.done() and not self.finished.done():
@@ -224,13 +231,13 @@ class ProducerBatch:
         second.finished.add_done_callback(on_half_finished)
         return first, second
 
-    def _build_sub_batch(
-        self, records: list[types_pb2.Record], futures: list[asyncio.Future[RecordReceipt]], size: int
-    ) -> ProducerBatch:
+    def _build_sub_batch(self, records: list[types_pb2.Record], half: slice, size: int) -> ProducerBatch:
+        records = records[half]
         part = ProducerBatch(self._settings, self._on_finished)
         part.created = self.created
         part.deadline = self.deadline
-        part._futures = futures
+        part.receivers = self.receivers[half]
+        part.owners = self.owners[half]
         part.attempts = self.attempts
         part.last_error = self.last_error
         part.last_rejection = self.last_rejection
@@ -248,37 +255,22 @@ class ProducerBatch:
             self.outcome = outcome
 
     def succeed(self, receipt: BatchReceipt) -> None:
-        if self.whole is not None and not self.whole.done():
-            self.whole.set_result(receipt)
-        receipts = make_rows(RecordReceipt, repeat(receipt), range(len(self._futures)))
-        for future, record_receipt in zip(self._futures, receipts, strict=True):
-            if not future.done():  # A caller may have cancelled its future.
-                future.set_result(record_receipt)
+        if self.whole is not None:
+            self.whole.succeed(receipt)
+        receipts = make_rows(RecordReceipt, repeat(receipt), range(len(self.receivers)))
+        for receiver, record_receipt in zip(self.receivers, receipts, strict=True):
+            receiver.succeed(record_receipt)
         self._finish()
 
     def fail(self, error: RaftmqError) -> None:
+        """End the batch with `error`, which the producer passes to the receivers."""
         self.error = error
-        receipts = self._futures if self.whole is None else [self.whole]
-        self.is_unawaited = not all(receipt.done() or getattr(receipt, "_callbacks", None) for receipt in receipts)
-        if self.whole is not None and not self.whole.done():
-            self.whole.set_exception(error)
-        for future in self._futures:
-            if not future.done():
-                future.set_exception(error)
         self._finish()
-
-    def mark_errors_retrieved(self) -> None:
-        """Mark the errors of the batch's futures as retrieved, so that asyncio does not log them. They are reported
-        elsewhere.
-        """
-        for future in self._futures:
-            if not future.cancelled():
-                future.exception()
 
     def _finish(self) -> None:
         assert not self.finished.done()
-        self.finished.set_result(None)
         self._on_finished(self)
+        self.finished.set_result(None)  # last, so that a flush ends after those who wait for a receipt
 
 
 class BufferBudget:
@@ -292,12 +284,13 @@ class BufferBudget:
         """The number of callers that were granted buffer space and have not resumed yet. No other caller may overtake
         them, or records would be reordered.
         """
-        # Invariant: used <= limit, and either the first waiting caller does not fit, or a caller is resuming and will
+        # Invariant: either the first waiting caller does not fit, or a caller is resuming and will
         # call `_admit_waiters` again.
 
     def try_take(self, size: int) -> bool:
-        """Reserve `size` bytes if they are free and no caller is waiting. Raises MessageTooLarge if `size` exceeds the
-        limit.
+        """Reserve `size` bytes if they are free and no caller is waiting. Any thread may call this.
+
+        Raises MessageTooLarge if `size` exceeds the limit.
         """
         if size > self.limit:
             raise MessageTooLarge(
@@ -305,6 +298,13 @@ class BufferBudget:
                 field="buffer_bytes",
             )
         if self._waiters or self._woken_waiter_count or self.used + size > self.limit:
+            return False
+        self.used += size
+        return True
+
+    def try_take_up_to(self, size: int, limit: int) -> bool:
+        """Reserve `size` bytes for a caller that cannot wait, if they fit into `limit`. Any thread may call this."""
+        if self.used + size > limit:
             return False
         self.used += size
         return True

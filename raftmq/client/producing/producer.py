@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Coroutine, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from math import inf
 from typing import Any, Self
 
+from raftmq.client.completion.failures import close_at_end_of_block
+from raftmq.client.completion.handler_records import HandlerRecords, records_of_caller
+from raftmq.client.completion.open_objects import OpenObjects
+from raftmq.client.mailbox import Mailbox
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import Router
@@ -16,18 +19,27 @@ from raftmq.client.producing.accumulator import (
     BATCH_HEADER_BYTES,
     BufferBudget,
     EncodedRecords,
+    OutgoingRecord,
     ProducerBatch,
     ProducerSettings,
 )
+from raftmq.client.producing.receipts import ProducerFailures, ReceiptFuture, Receiver
 from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records, encode, encode_batch
 from raftmq.client.producing.sender import PartitionSender, ProducerIdManager, ProducerIdSource
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.protobuf_wire import encode_headers, encode_with_headers, encoded_size
-from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
+from raftmq.errors import (
+    InvalidArgument,
+    KeyRequired,
+    MessageTooLarge,
+    Outcome,
+    Overloaded,
+    RaftmqError,
+    Unavailable,
+    UnknownPartition,
+)
 from raftmq.v1 import broker_pb2
-
-_log = logging.getLogger("raftmq.producer")
 
 YIELD_PASSES = 4
 """The number of event loop iterations that a busy `enqueue` loop gives up per batch. Sending a batch, and reading an
@@ -35,6 +47,9 @@ acknowledgement, each take several. With fewer, batches pile up in the buffer wh
 TOPIC_AGE_MAX_S = 1.0
 """How long an idle producer trusts the partition count, which a busy one gets with each response."""
 CONFIRM_MS = 2_000
+Schedule = tuple[int, int, int, int]
+"""A record's ``deliver_at_ms``, ``expires_at_ms``, ``priority`` and ``deliver_after_ms``, as in `NewRecord`."""
+UNSCHEDULED: Schedule = (0, 0, 0, 0)
 
 
 class Producer:
@@ -45,6 +60,9 @@ class Producer:
 
     A record's error is raised when its receipt is awaited, and has an ``outcome``. NOT_APPLIED means that the record
     certainly was not stored, and UNKNOWN that it may have been. A record is never retried after its error is raised.
+
+    Until the program takes a record's error from its receipt, or calls `clear_failures`, it is also raised by `flush`,
+    by closing and at the end of the process, and the message or offset that led to the record is not acknowledged.
     """
 
     def __init__(
@@ -54,6 +72,7 @@ class Producer:
         settings: ProducerSettings,
         *,
         buffer_bytes: int,
+        open_objects: OpenObjects,
         identities: ProducerIdSource | None = None,
     ) -> None:
         self.topic = topic
@@ -77,11 +96,17 @@ class Producer:
         """The bytes of records enqueued since `enqueue` last yielded to other tasks."""
         self._topic_confirmed_at = 0.0
         """The event loop time at which the last stored batch was begun, or the partition count was asked for."""
-        self._topic_check_lock = asyncio.Lock()
-        self._topic_check_waiters = 0
-        """The calls that hold or wait for `_topic_check_lock`. Later ones must queue behind them, to keep the order."""
-        self._failure_logged_at = -inf
+        self._topic_check: asyncio.Task[None] | None = None
+        self._held_records: list[tuple[OutgoingRecord, Receiver[RecordReceipt], HandlerRecords | None]] = []
+        """The records that wait for `_topic_check`. Later ones must queue behind them, to keep the order."""
+        self._open_objects = open_objects
+        self._failures = ProducerFailures(topic, open_objects.failure_watchers)
         self._open = False
+        self._takes_handovers = False
+        """Whether other threads may hand records over. Closing ends that first, and then takes those records."""
+        self._loop: asyncio.AbstractEventLoop
+        self._loop_id = 0
+        self._mailbox: Mailbox
         self._loop_affinity = LoopAffinity("the producer")
 
     # -- one record
@@ -141,8 +166,8 @@ class Producer:
     ) -> asyncio.Future[RecordReceipt]:
         """Queue a record for sending, and return a future for its receipt. This waits for buffer space.
 
-        The first record with a key after an idle second also waits for the topic's partition count, for up to two
-        seconds.
+        The first record with a key after an idle second is sent once the topic's partition count is confirmed, or after
+        two seconds.
 
         Raises MessageTooLarge, InvalidArgument and UnknownPartition, all with outcome NOT_APPLIED, and any fatal error
         of the producer.
@@ -154,15 +179,13 @@ class Producer:
             and (plain := self._append_plain(value, key, partition)) is not None
         ):
             return plain
-        data, size, timestamp = self._encode_one(
-            value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
-        )
-        if self._topic_check_waiters or (key is not None and partition is None and self._is_topic_check_due()):
-            receipt = await self._append_after_topic_check(data, size, timestamp, priority, key, partition)
-        else:
-            if not self._buffer_budget.try_take(size):
-                await self._buffer_budget.take(size)
-            receipt = self._append(data, size, timestamp, priority, key, partition)
+        self._check_open()
+        schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
+        record = self._encode_one(value, key, partition, headers, timestamp_ms, schedule)
+        size = record[1]
+        if not self._buffer_budget.try_take(size):
+            await self._buffer_budget.take(size)
+        receipt = self._append_with_future(record)
         self._bytes_since_yield += size
         if self._bytes_since_yield + size > self._max_batch_bytes:
             # While the buffer has space, nothing here suspends. A loop that only calls `enqueue` would starve all other
@@ -185,38 +208,38 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full.
-
-        It does not wait for the partition count either, so the first record after partitions were added to an idle
-        producer's topic can go to its key's former partition.
-        """
-        data, size, timestamp = self._encode_one(
-            value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
-        )
-        if not self._buffer_budget.try_take(size):
+        """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full."""
+        self._check_open()
+        schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
+        record = self._encode_one(value, key, partition, headers, timestamp_ms, schedule)
+        if not self._buffer_budget.try_take(record[1]):
             raise Overloaded(
                 f"the producer's buffer of {self._buffer_budget.limit} bytes is full", field="buffer_bytes"
             )
-        return self._append(data, size, timestamp, priority, key, partition)
+        return self._append_with_future(record)
 
-    def _validate_record(
-        self, value: bytes | None, key: bytes | None, partition: int | None, headers: Headers, timestamp_ms: int | None
+    def _hand_over(
+        self,
+        receiver: Receiver[RecordReceipt],
+        reserve: Callable[[int], object],
+        value: bytes | None,
+        key: bytes | None,
+        partition: int | None,
+        headers: Headers,
+        timestamp_ms: int | None,
+        schedule: Schedule,
     ) -> None:
-        """Validate a record without queuing it, raising the errors that `enqueue` raises immediately. This is
-        thread-safe.
+        """Queue a record from another thread, without waiting for the event loop.
+
+        `reserve` takes its size from the buffer if that is full. Errors that are known at once are raised.
         """
-        if key is None and self._needs_keys:
-            self._keyless_partition()
-        are_bytes = type(value) is bytes and (key is None or type(key) is bytes)
-        is_plain = are_bytes and not (headers or timestamp_ms) and partition is None
-        if is_plain and len(value or b"") + len(key or b"") < self._max_record_bytes // 2:
-            return  # the common case
-        size = encode(NewRecord(value, key, headers, timestamp_ms), self._router.metadata.clock).size
-        topic = self._router.metadata.image.topics.get(self.topic) or self._topic
-        if topic is not None and size > (most := self._record_size_limit(topic)):
-            raise _too_large_error(size, most)
-        if topic is not None and partition is not None and not 0 <= partition < len(topic.partitions):
-            raise self._unknown_partition_error(len(topic.partitions))
+        if self._takes_handovers:
+            record = self._encode_one(value, key, partition, headers, timestamp_ms, schedule)
+            if not self._buffer_budget.try_take(record[1]):
+                reserve(record[1])
+            self._mailbox.post(self._append_handed_over, record, receiver, records_of_caller(self._loop_id))
+        if not self._takes_handovers:  # another thread may have closed the producer meanwhile
+            raise self._not_open_error("with")
 
     # -- many records
 
@@ -235,7 +258,7 @@ class Producer:
         which appends the batch only at exactly that offset; otherwise the future raises UnexpectedOffset. Raises the
         errors of `enqueue`.
         """
-        await self._wait_for_topic_check()
+        await self._take_waiting_records()
         self._check_open()
         self._refresh_topic()
         check_are_records(records)
@@ -249,7 +272,7 @@ class Producer:
         if partition is None or (self._needs_keys and any(record.key is None for record in records)):
             partition = self._keyless_partition()
         sender = self._sender(partition)
-        whole: asyncio.Future[BatchReceipt] = asyncio.get_running_loop().create_future()
+        whole: ReceiptFuture[BatchReceipt] = ReceiptFuture(loop=self._loop)
         batch = sender.new_batch(whole)
         batch.expected_offset = expected_offset
         encoded = encode_batch(records)
@@ -266,43 +289,51 @@ class Producer:
         except BaseException:
             self._buffer_budget.release(batch.size)
             raise
+        owner = records_of_caller(self._loop_id)
+        batch.owners.append(owner)
         sender.append_batch(batch)
+        if owner is not None:
+            owner.pending += 1
         return whole
 
     # -- life
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of records that are not yet acknowledged or failed. This is at most ``buffer_bytes``."""
+        """The bytes of records that are not yet acknowledged or failed."""
         return self._buffer_budget.used
 
     async def flush(self) -> None:
         """Send all batches immediately, and wait until every record queued so far is acknowledged or has failed.
 
-        Errors of records are raised by their receipts, not by this method.
+        Raises the error of a failed record, whichever task has enqueued it, until the program has taken that error
+        from the record's receipt or has called `clear_failures`. Its ``outcome`` is that of the record.
         """
-        await self._wait_for_topic_check()
-        waiting: list[asyncio.Future[None]] = []
-        for _, sender in sorted(self._senders.items()):
-            sender.seal()
-            waiting += [batch.finished for batch in sender.unfinished_batches()]
-        if waiting:
-            self._loop_affinity.check()
-            await asyncio.wait(waiting)
+        await self._wait_for_records(at_once=True)
+        self._raise_failure()
+
+    def clear_failures(self) -> list[RaftmqError]:
+        """Take the errors of all records that have failed so far, and return one for each cause.
+
+        Call this only if the program can do without those records, or sends them again.
+        """
+        return self._failures.clear()
 
     async def close(self) -> None:
-        """Wait until all records are acknowledged or have failed, then stop. This takes at most the delivery timeout.
+        """Flush, and then stop. This takes at most the delivery timeout, and raises the errors of `flush`.
 
         If the call is cancelled, all unacknowledged records fail.
         """
         try:
             try:
-                await self._wait_for_topic_check()
+                self._takes_handovers = False
+                await self._take_waiting_records()
             finally:
                 self._open = False
                 self._buffer_budget.close()
             await self.flush()
         finally:
+            self._open_objects.discard(self)
             for _, sender in sorted(self._senders.items()):
                 await sender.stop()
             await self._producer_id_source.close()
@@ -314,58 +345,63 @@ class Producer:
         self._settings = replace(self._settings, max_batch_records=records)
         self._apply_topic_limits(topic)
         self._loop_affinity.bind_to_running_loop()
-        self._topic_confirmed_at = asyncio.get_running_loop().time()
-        self._open = True
+        self._loop = asyncio.get_running_loop()
+        self._loop_id = id(self._loop)
+        self._mailbox = Mailbox.of(self._loop)
+        self._topic_confirmed_at = self._loop.time()
+        self._open = self._takes_handovers = True
+        self._open_objects.add_producer(self)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        await close_at_end_of_block(self.close(), error)
 
     # -- inside
 
-    def _capture_trace_context(self) -> object:
-        """Capture the caller's tracing context for a record that is enqueued later. Without tracing, this returns
-        None.
-        """
-        return None
+    async def _wait_for_records(self, *, at_once: bool = False) -> None:
+        """Wait until every record queued so far is acknowledged or has failed. With `at_once`, no batch lingers."""
+        await self._take_waiting_records()
+        waiting: list[asyncio.Future[None]] = []
+        for _, sender in sorted(self._senders.items()):
+            if at_once:
+                sender.seal()
+            waiting += [batch.finished for batch in sender.unfinished_batches()]
+        if waiting:
+            self._loop_affinity.check()
+            await asyncio.wait(waiting)
 
-    def _enqueue_in_trace_context(
-        self, _: object, /, *record: Any, **schedule: Any
-    ) -> Coroutine[Any, Any, asyncio.Future[RecordReceipt]]:
-        """Enqueue a record on behalf of another thread. The traced subclass uses that thread's captured tracing
-        context.
-        """
-        return self.enqueue(*record, **schedule)
+    async def _take_waiting_records(self) -> None:
+        """Wait until the records that were queued so far, on any thread, are in batches."""
+        if self._open:
+            self._loop_affinity.check()
+            self._mailbox.drain()
+        if self._topic_check is not None:
+            await asyncio.wait({self._topic_check})
+
+    def _raise_failure(self) -> None:
+        if (error := self._failures.error()) is not None:
+            raise error
+
+    def _unfinished_error(self) -> RaftmqError | None:
+        if unsent := self._buffer_budget.used:
+            text = f"{unsent} bytes of records for topic {self.topic} were still unsent: close the producer first"
+            return Unavailable(text, outcome=Outcome.UNKNOWN)
+        return self._failures.error()
 
     def _is_topic_check_due(self) -> bool:
-        return (
-            not self._buffer_budget.used
-            and asyncio.get_running_loop().time() > self._topic_confirmed_at + TOPIC_AGE_MAX_S
-        )
+        is_old = self._loop.time() > self._topic_confirmed_at + TOPIC_AGE_MAX_S
+        return is_old and not any(sender.unfinished_batches() for sender in self._senders.values())
 
-    async def _append_after_topic_check(
-        self, data: bytes, size: int, timestamp_ms: int, priority: int, key: bytes | None, partition: int | None
-    ) -> asyncio.Future[RecordReceipt]:
-        """Append a record once the partition count is current, so that its key does not go to the partition that it
-        had before the topic changed. If no node answers soon, the old count stands.
+    async def _check_topic(self) -> None:
+        """Append the held records once the partition count is current, so that a key does not go to the partition that
+        it had before the topic changed. If no node answers soon, the old count stands.
         """
-        self._topic_check_waiters += 1
-        try:
-            async with self._topic_check_lock:
-                if self._is_topic_check_due():
-                    await self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
-                    self._topic_confirmed_at = asyncio.get_running_loop().time()
-                if self._buffer_budget.try_take(size):
-                    return self._append(data, size, timestamp_ms, priority, key, partition)
-        finally:
-            self._topic_check_waiters -= 1
-        await self._buffer_budget.take(size)
-        return self._append(data, size, timestamp_ms, priority, key, partition)
-
-    async def _wait_for_topic_check(self) -> None:
-        if self._topic_check_waiters:
-            async with self._topic_check_lock:
-                pass
+        await self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
+        self._topic_confirmed_at = self._loop.time()
+        self._topic_check = None
+        held, self._held_records = self._held_records, []
+        for record, receiver, owner in held:
+            self._append_or_fail(record, receiver, owner)
 
     def _append_plain(
         self, value: bytes, key: bytes | None, partition: int | None
@@ -377,7 +413,7 @@ class Producer:
         if (
             not self._buffer_budget.used  # no batch is open
             or not self._open
-            or self._topic_check_waiters
+            or self._topic_check is not None
             or (key is not None and type(key) is not bytes)
             or self._cluster_image.topics is not self._last_seen_topics
             or self._loop_affinity.is_outside_loop()
@@ -393,28 +429,61 @@ class Producer:
         size = encoded_size(None if key is None else len(key), len(value)) + RECORD_BYTES
         if self._bytes_since_yield + 2 * size > self._max_batch_bytes:
             return None  # the slow path yields after this record
-        receipt = sender.append_plain(value, key, size, self._buffer_budget)
-        if receipt is not None:
-            self._bytes_since_yield += size
+        batch = sender.batch_with_room(size)
+        if batch is None or not self._buffer_budget.try_take(size):
+            return None
+        receipt: ReceiptFuture[RecordReceipt] = ReceiptFuture(loop=self._loop)
+        owner = records_of_caller(self._loop_id)
+        if owner is not None:
+            owner.pending += 1
+        batch.add_plain(value, key, size, receipt, owner)
+        self._bytes_since_yield += size
         return receipt
 
-    def _append(
-        self, data: bytes, size: int, timestamp_ms: int, priority: int, key: bytes | None, partition: int | None
-    ) -> asyncio.Future[RecordReceipt]:
-        """Append a record whose buffer space is already reserved. An error releases the space."""
+    def _append_with_future(self, record: OutgoingRecord) -> asyncio.Future[RecordReceipt]:
+        receipt: ReceiptFuture[RecordReceipt] = ReceiptFuture(loop=self._loop)
+        owner = records_of_caller(self._loop_id)
+        self._append(record, receipt, owner)
+        if owner is not None:
+            owner.pending += 1
+        return receipt
+
+    def _append_handed_over(
+        self, record: OutgoingRecord, receiver: Receiver[RecordReceipt], owner: HandlerRecords | None
+    ) -> None:
+        if owner is not None:
+            owner.pending += 1
+        self._append_or_fail(record, receiver, owner)
+
+    def _append_or_fail(
+        self, record: OutgoingRecord, receiver: Receiver[RecordReceipt], owner: HandlerRecords | None
+    ) -> None:
+        """Append a record whose caller has returned, so that only its receiver can get an error."""
         try:
-            if not self._open or self._loop_affinity.is_outside_loop():
-                self._check_open()
+            self._append(record, receiver, owner)
+        except RaftmqError as error:
+            self._fail(error, [receiver], [owner])
+            self._note_finished([owner])
+
+    def _append(self, record: OutgoingRecord, receiver: Receiver[RecordReceipt], owner: HandlerRecords | None) -> None:
+        """Append a record whose buffer space is already reserved. An error releases the space."""
+        _, size, _, _, key, partition = record
+        try:
+            if not self._open:
+                raise Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED)
+            if self._topic_check is None and key is not None and partition is None and self._is_topic_check_due():
+                self._topic_check = asyncio.create_task(self._check_topic(), name="raftmq-topic-check")
+            if self._topic_check is not None:
+                self._held_records.append((record, receiver, owner))
+                return
             if self._cluster_image.topics is not self._last_seen_topics:
                 self._refresh_topic()
             if partition is None:
                 partition = self._keyless_partition() if key is None else partition_for_key(key, self._partitions)
-            elif key is None and self._needs_keys:
-                self._keyless_partition()
             sender = self._senders.get(partition)
             if sender is None or partition >= self._partitions:
                 sender = self._sender(partition)
-            return sender.append(data, size, timestamp_ms, priority)
+            sender.append(record, receiver, owner)
         except BaseException:
             self._buffer_budget.release(size)
             raise
@@ -423,51 +492,53 @@ class Producer:
         self,
         value: bytes | None,
         key: bytes | None,
+        partition: int | None,
         headers: Headers,
         timestamp_ms: int | None,
-        deliver_at_ms: int,
-        expires_at_ms: int,
-        priority: int,
-        deliver_after_ms: int,
-    ) -> tuple[bytes, int, int]:
-        """Return a record's encoding, its size in the buffer and its timestamp.
+        schedule: Schedule,
+    ) -> OutgoingRecord:
+        """Validate and encode a record. Any thread may call this.
 
         Most records have only a key, a value and headers, and are encoded without building an object. Raises
-        MessageTooLarge or InvalidArgument.
+        MessageTooLarge, InvalidArgument or UnknownPartition.
         """
         timestamp = 0
         if (
             type(value) is bytes
             and (key is None or type(key) is bytes)
             and not timestamp_ms
-            and 0 == deliver_at_ms == deliver_after_ms == expires_at_ms == priority
+            and schedule == UNSCHEDULED
             and (encoded := encode_headers(headers) if headers else b"") is not None
         ):
             data = encode_with_headers(key, value, encoded)
             size = len(data) + RECORD_BYTES
         else:
-            schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
-            record = self._encode(NewRecord(value, key, headers, timestamp_ms, *schedule))
-            data = record.data
-            size = record.size
-            timestamp = record.last_timestamp_ms
-        if size > self._max_record_bytes:
-            self._check_size(size)
-        return data, size, timestamp
+            record = encode(NewRecord(value, key, headers, timestamp_ms, *schedule), self._router.metadata.clock)
+            data, size, timestamp = record.data, record.size, record.last_timestamp_ms
+            key = None if key is None else bytes(key)  # the caller may reuse its buffer
+        if size > self._max_record_bytes or partition is not None or (key is None and self._needs_keys):
+            self._check_limits(size, key, partition)
+        return data, size, timestamp, schedule[2], key, partition
+
+    def _check_limits(self, size: int, key: bytes | None, partition: int | None) -> None:
+        """Check a record against what the client last heard of the topic. Any thread may call this."""
+        topic = self._cluster_image.topics.get(self.topic) or self._topic
+        assert topic is not None
+        if size > (most := self._record_size_limit(topic)):
+            raise _too_large_error(size, most)
+        if key is None and not topic.deletes:
+            raise self._key_required_error()
+        if not isinstance(partition, int | None):
+            raise InvalidArgument(f"must be an integer, not {type(partition).__name__}", field="partition")
+        if partition is not None and not 0 <= partition < len(topic.partitions):
+            raise self._unknown_partition_error(len(topic.partitions))
 
     def _encode(self, record: NewRecord) -> EncodedRecords:
-        """Encode a record. Raises InvalidArgument, and MessageTooLarge if it exceeds the topic's limit."""
-        self._check_open()
+        """Encode a record of a batch. Raises InvalidArgument, and MessageTooLarge if it exceeds the topic's limit."""
         encoded = encode(record, self._router.metadata.clock)
-        self._check_size(encoded.size)
+        if encoded.size > self._max_record_bytes:
+            raise _too_large_error(encoded.size, self._max_record_bytes)
         return encoded
-
-    def _check_size(self, size: int) -> None:
-        self._check_open()
-        if size > self._max_record_bytes:
-            self._refresh_topic()
-        if size > self._max_record_bytes:
-            raise _too_large_error(size, self._max_record_bytes)
 
     def rotate_partition(self) -> None:
         """Send the following records without a key to the next partition, without waiting for the batch to fill."""
@@ -477,7 +548,7 @@ class Producer:
     def _keyless_partition(self) -> int:
         """Return the sticky partition for records without a key. Raises KeyRequired for a compacted topic."""
         if self._needs_keys:
-            raise KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
+            raise self._key_required_error()
         if not 0 <= self._sticky_partition < self._partitions:
             self._sticky_partition = self._next_sticky_partition(-1)
         return self._sticky_partition
@@ -527,6 +598,9 @@ class Producer:
         most = topic.max_batch_bytes
         return most - BATCH_HEADER_BYTES if most else self._settings.max_batch_bytes
 
+    def _key_required_error(self) -> KeyRequired:
+        return KeyRequired(f"{self.topic} is a compacted topic, so every record needs a key", field="key")
+
     def _unknown_partition_error(self, partitions: int) -> UnknownPartition:
         """Return the error for a partition that is not known. If it was just added, a later attempt will find it."""
         self._loop_affinity.call_soon(self._router.metadata.refresh_soon)
@@ -547,14 +621,33 @@ class Producer:
         self._buffer_budget.release(batch.size)
         if batch.error is None:
             self._topic_confirmed_at = batch.created
-        elif batch.is_unawaited and batch.created > self._failure_logged_at + 1:
-            self._failure_logged_at = batch.created
-            _log.warning("%d records for %s have failed: %r", batch.count, self.topic, batch.error)
+        elif batch.whole is None:
+            self._fail(batch.error, batch.receivers, batch.owners)
+        else:
+            self._fail(batch.error, [batch.whole], batch.owners, batch.count)
+        self._note_finished(batch.owners)
+
+    def _fail(
+        self,
+        error: RaftmqError,
+        receivers: Sequence[Receiver[Any]],
+        owners: Sequence[HandlerRecords | None],
+        records_each: int = 1,
+    ) -> None:
+        self._failures.add(error, zip(receivers, owners, strict=True), records_each)
+
+    def _note_finished(self, owners: Sequence[HandlerRecords | None]) -> None:
+        if any(owners):
+            for owner, count in Counter(filter(None, owners)).items():
+                owner.note_finished(count)
 
     def _check_open(self) -> None:
         if not self._open:
-            raise RuntimeError("the producer is not open: use it inside `async with`")
+            raise self._not_open_error("async with")
         self._loop_affinity.check()
+
+    def _not_open_error(self, block: str) -> Exception:
+        return RuntimeError(f"the producer is not open: use it inside `{block}`")
 
 
 def _too_large_error(size: int, most: int) -> MessageTooLarge:

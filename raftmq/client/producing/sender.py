@@ -35,6 +35,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
 
+from raftmq.client.completion.handler_records import HandlerRecords
 from raftmq.client.net import protobuf_conversion
 from raftmq.client.net.connection import CallSize
 from raftmq.client.net.event_loop import SingleFlight
@@ -42,11 +43,12 @@ from raftmq.client.net.produce_stream import Abandon
 from raftmq.client.net.router import Router
 from raftmq.client.producing.accumulator import (
     SPAN_MAX_MS,
-    BufferBudget,
+    OutgoingRecord,
     ProducerBatch,
     ProducerIdAndEpoch,
     ProducerSettings,
 )
+from raftmq.client.producing.receipts import Receiver
 from raftmq.client.retry import leader_epoch, may_retry_read, most_informative_error, timeout_error
 from raftmq.client.types import BatchReceipt, RecordReceipt
 from raftmq.common import rpc_methods
@@ -206,14 +208,12 @@ class PartitionSender:
 
     # -- filling
 
-    def new_batch(self, whole: asyncio.Future[BatchReceipt] | None = None) -> ProducerBatch:
+    def new_batch(self, whole: Receiver[BatchReceipt] | None = None) -> ProducerBatch:
         return ProducerBatch(self._settings, self._on_finished, whole)
 
-    def append(self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0) -> asyncio.Future[RecordReceipt]:
-        """Add a record to the open batch.
-
-        `data` and `size` are as in `EncodedRecords`. Raises the sender's fatal error.
-        """
+    def append(self, record: OutgoingRecord, receiver: Receiver[RecordReceipt], owner: HandlerRecords | None) -> None:
+        """Add a record to the open batch. Raises the sender's fatal error."""
+        size = record[1]
         batch = self._open
         if batch is None or batch.size + size > self.max_batch_bytes:
             self.raise_if_dead()
@@ -223,28 +223,16 @@ class PartitionSender:
                 span_ms = min(SPAN_MAX_MS, self._settings.delivery_timeout_ms / 10)
                 self._span = self._loop.call_later(span_ms / 1000, self.seal)
             self._send_ready_batches()
-        future = batch.add_with_future(data, size, timestamp_ms, priority)
+        batch.add_record(record, receiver, owner)
         if batch.count >= self._settings.max_batch_records:
             self.seal()
-        return future
 
-    def append_plain(
-        self, value: bytes, key: bytes | None, size: int, budget: BufferBudget
-    ) -> asyncio.Future[RecordReceipt] | None:
-        """Add a record that has only a value and an optional key, and reserve `size` bytes of the producer's buffer for
-        it.
-
-        Returns None if the budget is exhausted, or no open batch has capacity for this record and another.
-        """
+    def batch_with_room(self, size: int) -> ProducerBatch | None:
+        """Return the open batch if it has room for a record of `size` bytes, and will not be full after it."""
         batch = self._open
-        if (
-            batch is None
-            or batch.size + size > self.max_batch_bytes
-            or batch.count + 1 >= self._settings.max_batch_records
-            or not budget.try_take(size)
-        ):
+        if batch is None or batch.size + size > self.max_batch_bytes:
             return None
-        return batch.add_plain(value, key, size)
+        return batch if batch.count + 1 < self._settings.max_batch_records else None
 
     def append_batch(self, batch: ProducerBatch) -> None:
         """Queue a complete batch for sending, behind all records that were appended earlier."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftmq.client.producing.producer import Producer
+from raftmq.client.completion.failures import Failure
+from raftmq.client.producing.producer import Producer, Schedule
+from raftmq.client.producing.receipts import Receiver
 from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records
 from raftmq.client.tracing import (
     Tracing,
@@ -18,7 +20,7 @@ from raftmq.client.tracing import (
     with_headers,
 )
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
-from raftmq.errors import MessageTooLarge
+from raftmq.errors import MessageTooLarge, RaftmqError
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -45,9 +47,13 @@ class _SendSpan:
         self._count = 0
         self._partitions: set[int] = set()
 
-    def begin(self, count: int = 1) -> None:
+    def try_join(self, count: int) -> bool:
+        """Add `count` records unless the span is ending. Any thread may call this."""
+        if not self.is_open:
+            return False
         self._in_flight += 1
         self._count += count
+        return True
 
     def end(self, error: BaseException | None) -> None:
         self.is_open = False
@@ -81,13 +87,33 @@ class _SendSpan:
         return receipt
 
     def _on_receipt[Receipt: (RecordReceipt, BatchReceipt)](self, future: asyncio.Future[Receipt]) -> None:
-        error = None if future.cancelled() else future.exception()
+        # The method of the base class does not take the error from the program.
+        error = None if future.cancelled() else asyncio.Future.exception(future)
         if error is None and not future.cancelled():
-            receipt = future.result()
-            self._partitions.add(receipt.partition)
-            if self._count == 1 and isinstance(receipt, RecordReceipt) and receipt.offset is not None:
-                self._span.set_attributes(record_attributes(self._topic, receipt.partition, receipt.offset))
+            self.note_stored(future.result())
         self.end(error)
+
+    def note_stored(self, receipt: RecordReceipt | BatchReceipt) -> None:
+        self._partitions.add(receipt.partition)
+        if self._count == 1 and isinstance(receipt, RecordReceipt) and receipt.offset is not None:
+            self._span.set_attributes(record_attributes(self._topic, receipt.partition, receipt.offset))
+
+
+class _TracedReceiver:
+    """Ends the span of a record that another thread has handed over."""
+
+    def __init__(self, receiver: Receiver[RecordReceipt], span: _SendSpan) -> None:
+        self._receiver = receiver
+        self._span = span
+
+    def succeed(self, receipt: RecordReceipt, /) -> None:
+        self._span.note_stored(receipt)
+        self._span.end(None)
+        self._receiver.succeed(receipt)
+
+    def fail(self, error: RaftmqError, failure: Failure, records: int, /) -> None:
+        self._span.end(error)
+        self._receiver.fail(error, failure, records)
 
 
 class TracedProducer(Producer):
@@ -146,18 +172,26 @@ class TracedProducer(Producer):
                 receipt = await put(records)
         return send_span.track_receipt(receipt)
 
-    async def _enqueue_in_trace_context(
-        self, context: object, /, *record: Any, **schedule: Any
-    ) -> asyncio.Future[RecordReceipt]:
-        attach: Any = require_tracing().context.attach
-        token = attach(context)
-        try:
-            return await self.enqueue(*record, **schedule)
-        finally:
-            require_tracing().context.detach(token)
-
-    def _capture_trace_context(self) -> object:
-        return require_tracing().context.get_current()
+    def _hand_over(
+        self,
+        receiver: Receiver[RecordReceipt],
+        reserve: Callable[[int], object],
+        value: bytes | None,
+        key: bytes | None,
+        partition: int | None,
+        headers: Headers,
+        timestamp_ms: int | None,
+        schedule: Schedule,
+    ) -> None:
+        if (send_span := self._begin_send_span()) is None:
+            super()._hand_over(receiver, reserve, value, key, partition, headers, timestamp_ms, schedule)
+            return
+        put = partial(super()._hand_over, _TracedReceiver(receiver, send_span), reserve, value, key, partition)
+        with send_span.record_enqueue_errors():
+            try:
+                put(append_trace_headers(headers, send_span.headers), timestamp_ms, schedule)
+            except MessageTooLarge:
+                put(headers, timestamp_ms, schedule)
 
     def _begin_send_span(self, count: int = 1) -> _SendSpan | None:
         """Return the span for `count` more records, or None if there is nothing to trace."""
@@ -166,12 +200,12 @@ class TracedProducer(Producer):
             return None
         send_span = self._send_span
         context = tracing.context.get_current()
-        if send_span is None or not send_span.is_open or send_span.context is not context:
+        if send_span is None or send_span.context is not context or not send_span.try_join(count):
             send_span = _SendSpan(tracing, self.topic, context)
+            send_span.try_join(count)
             # Without an enclosing span, records are unrelated, so each starts its own trace.
             is_shared = tracing.trace.get_current_span(context).get_span_context().is_valid
             self._send_span = send_span if is_shared else None
-        send_span.begin(count)
         return send_span
 
     def _with_trace_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:

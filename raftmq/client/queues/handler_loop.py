@@ -1,225 +1,202 @@
 """Implements ``QueueWorker.run``, which passes a worker's messages to a handler concurrently.
 
-    worker ──take──> a task for each message: handle ──> finished ──> acknowledge, in one batch
-                                                                    └──> the next messages
+The handler's kind decides once where it runs. Either way, each message ends in one verdict:
 
-The next message does not wait for an acknowledgement, which takes as long as committing a log entry. Otherwise a fast
-handler would spend most of its time waiting. One loop starts all tasks, because a separate receive loop per concurrent
-handler would cost more than many handlers do. For the same reason, the messages whose handlers return in one iteration
-of the event loop are finished together.
+    async def: a task for each message ───┬── returned ──────────> acknowledged in the background
+    plain: threads that take messages ────┴── raised, or late ───> retried with the cause, or released
+
+Tasks start eagerly, so a handler that does not wait costs no iteration of the event loop. A thread keeps its slot while
+messages are ready, and reports to the loop through its mailbox. If a plain handler raises or returns an awaitable, a
+task takes that slot over.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
-from inspect import CORO_CREATED, getcoroutinestate
-from typing import Any, Protocol, cast
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context, copy_context
+from functools import partial
+from threading import get_ident
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any
 
-from raftmq.client.callbacks import ThreadedCallback, is_async
+from raftmq.client.callbacks import is_async
 from raftmq.client.net.event_loop import is_current_task_cancelling
-from raftmq.client.queues.acknowledgements import Results
+from raftmq.client.queues.background_acks import BackgroundAcks
+from raftmq.client.queues.handler_threads import HandlerThreads
 from raftmq.client.queues.leases import Lease
 from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.prefetch_buffer import PrefetchBuffer
+from raftmq.client.queues.stop_limit import ShutdownTimeout
+from raftmq.errors import InvalidArgument
 
 _log = logging.getLogger("raftmq.queue")
 
-Handle = Callable[[QueueMessage], object]
+Handle = Callable[[QueueMessage], Any]
 """An ``async def``, or a plain function, which runs on a thread."""
-AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
-OnAcknowledged = Callable[[Sequence[QueueMessage], Results], None]
-"""Receives the messages whose acknowledgement has finished, and the errors of those that failed."""
+_IS_GENERATOR = "a handler must not be a generator, because calling it would run none of its code"
 
 
-class MessageSource(Protocol):
-    """The operations that `MessageHandler` needs from a queue consumer (`QueueWorker`)."""
-
-    changed: asyncio.Event
-    """Set when `take` may have a message, and when `is_over` may have changed."""
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the worker is closing, so that no more messages will arrive."""
-
-    def request_messages(self, tasks: int) -> None:
-        """Tell the worker that `tasks` more handler tasks are free to process a message."""
-
-    def wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
-        """Return `handle`, wrapped in a tracing span if the worker is traced."""
-
-    def take(self, free: int) -> list[QueueMessage]:
-        """Return at most `free` prefetched messages. If there are none and the worker has failed, raise its error."""
-
-    def put_back(self, message: QueueMessage) -> None:
-        """Return a message that the application has not seen to the front of the prefetch buffer."""
-
-    def adjust_waiting_tasks(self, free: int) -> None:
-        """Adjust the count of handler tasks that are waiting for a message by `free`, which may be negative."""
-
-    def free_capacity(self, messages: Sequence[QueueMessage]) -> None:
-        """Stop counting processed messages against the prefetch limit."""
-
-    def acknowledge(self, messages: Sequence[QueueMessage], report: OnAcknowledged) -> None:
-        """Acknowledge `messages` in the background, and pass each message's result to `report` exactly once."""
-
-    def settled(self, messages: Sequence[QueueMessage]) -> None:
-        """Stop tracking messages whose acknowledgement has succeeded or failed."""
-
-    def reporting_lost_leases(self, on_lost: Callable[[Lease], None]) -> AbstractContextManager[None]:
-        """Pass each lease that is lost during the block to `on_lost`."""
-
-    def limit_stop_time(self) -> AbstractContextManager[None]:
-        """Make the acknowledgements and releases that the block waits for fail if they take long."""
+def check_handler(handle: Callable[..., object]) -> None:
+    """Raise InvalidArgument if calling `handle` could not process a message."""
+    if not callable(handle):
+        raise InvalidArgument(f"must be a function that takes a message, not {handle!r}", field="handle")
+    if inspect.isgeneratorfunction(handle) or inspect.isasyncgenfunction(handle):
+        raise InvalidArgument(_IS_GENERATOR, field="handle")
 
 
-class MessageHandler:
-    """Passes the messages of `source` to `handle`, up to `concurrency` at a time."""
+class HandlerLoop:
+    """Passes the messages of `buffer` to `handle`, up to `concurrency` at a time and for up to `limit_ms` each."""
 
-    def __init__(self, source: MessageSource, handle: Handle, concurrency: int) -> None:
-        self._source = source
-        self._pool = ThreadPoolExecutor(concurrency, thread_name_prefix="raftmq-worker")  # starts threads when needed
-        called = cast(AsyncHandle, handle) if is_async(handle) else ThreadedCallback(handle, self._pool)
-        self._handle = source.wrap_handler(called)
-        self._concurrency = concurrency
-        self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
-        """The handler tasks in start order, so that simulated runs are repeatable."""
-        self._running_handler_count = 0
-        """The number of tasks whose handler has not returned. The other tasks are settling their messages."""
-        self._settling_messages: set[QueueMessage] = set()
-        """The messages of those other tasks."""
-        self._handled_messages: list[QueueMessage] = []
-        """The messages whose handlers have returned since the last call of `_finish`."""
-        self._loop = asyncio.get_running_loop()
-        self._acks_in_flight = 0
-        """The number of acknowledgements in flight."""
-        self._acks_done = asyncio.Event()
-        self._ack_callback = self._on_acknowledged
-        """Always the same object, so that acknowledgements of several calls can share a batch."""
-        self._is_stopping = False
+    def __init__(
+        self,
+        buffer: PrefetchBuffer,
+        acks: BackgroundAcks,
+        stop_limit: ShutdownTimeout,
+        handle: Handle,
+        concurrency: int,
+        limit_ms: int | None,
+        stop: asyncio.Event,
+    ) -> None:
+        self._buffer = buffer
+        self._acks = acks
+        self._stop_limit = stop_limit
+        self._handle = handle
+        self._limit_ms = limit_ms
+        self._stop = stop
+        self._loop = buffer.loop
+        self._context = copy_context()
+        self._threads = None if is_async(handle) else HandlerThreads(buffer.mailbox, self._work_on_thread)
+        self._concurrency = self._free_slots = concurrency
+        self._running: dict[QueueMessage, asyncio.Task[None] | None] = {}
+        """The messages whose handlers have not ended, each with its task unless it is on a thread."""
+        self._overdue: set[QueueMessage] = set()
+        """The running messages that have exceeded the time limit."""
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        """The tasks that run a handler or return its message, in start order, so that simulated runs are repeatable."""
+        self._limit_timer: asyncio.Handle | None = None
+        self._is_ending = False
         self._exit_exception: BaseException | None = None
         """The exception, such as SystemExit, with which the handler exited the application."""
 
-    async def run(self, stop: asyncio.Event | None) -> None:
-        """Process messages until `stop` is set or the worker closes, then wait for the running handlers. A SystemExit
-        from the handler is re-raised.
+    async def run(self) -> None:
+        """Process messages until `stop` is set or the worker closes, then wait for the running handlers and their
+        acknowledgements. A SystemExit from the handler is raised again.
         """
-        with self._source.reporting_lost_leases(self._cancel_handlers):
-            await self._run(stop)
-
-    def _cancel_handlers(self, lease: Lease) -> None:
-        """Cancel the handlers of a lost lease, because other workers may have their messages."""
-        for message, task in self._tasks.items():
-            is_held = not (message.is_settled or message._is_in_transaction or message in self._settling_messages)
-            if message.delivery.lease is lease and is_held:
-                _log.warning("%r has lost its lease, so its handler is cancelled", message)
-                if getcoroutinestate(cast("Any", task.get_coro())) == CORO_CREATED:
-                    self._loop.call_soon(task.cancel)  # it must begin, to free its slot
-                else:
+        buffer = self._buffer
+        stopping = asyncio.create_task(self._stop.wait())
+        stopping.add_done_callback(lambda _: buffer.changed.set())
+        buffer.leases.on_lost[self._cancel_handlers] = None
+        buffer.demand.note_request(self._loop.time())
+        self._check_time_limits()
+        try:
+            await self._start_handlers()
+            await self._wait_for_handlers()
+        except BaseException:
+            self._is_ending = True
+            for task in self._running.copy().values():
+                if task is not None:
                     task.cancel()
-
-    async def _run(self, stop: asyncio.Event | None) -> None:
-        stopping = asyncio.create_task((stop or asyncio.Event()).wait())
-        stopping.add_done_callback(self._stop)
-        start = self._loop.create_task
-        tasks = self._tasks
-        work_on = self._process_message
-        try:
-            while not (self._is_stopping or self._source.is_over):
-                free = self._concurrency - self._running_handler_count
-                messages = self._source.take(free) if free else []
-                for message in messages:
-                    tasks[message] = start(work_on(message))
-                self._running_handler_count += len(messages)
-                if not messages:
-                    await self._wait_for_change(free)
-                if self._exit_exception is not None:
-                    raise self._exit_exception
-            while self._running_handler_count > len(self._handled_messages):
-                await self._wait_for_change(0)
-            with self._source.limit_stop_time():
-                while settling := [task for task in self._tasks.values() if not task.done()]:
-                    await asyncio.wait(settling)
-                self._finish()
-                while self._acks_in_flight:
-                    self._acks_done.clear()
-                    await self._acks_done.wait()
-            if self._exit_exception is not None:
-                raise self._exit_exception
+            await self._wait_for_handlers()  # a thread cannot be cancelled
+            raise
         finally:
-            ending = [*self._tasks.values(), stopping]
-            for task in ending:
-                task.cancel()
-            with self._source.limit_stop_time():
-                await asyncio.wait(ending)
-            self._finish()
-            for message in reversed(self._tasks):  # their tasks were cancelled before they began
-                self._source.put_back(message)
-            self._pool.shutdown(wait=False)
+            stopping.cancel()
+            del buffer.leases.on_lost[self._cancel_handlers]
+            if self._limit_timer is not None:
+                self._limit_timer.cancel()
+            if self._threads is not None:
+                self._threads.close()
+        with self._stop_limit.enforce():
+            await self._acks.wait()
 
-    async def _wait_for_change(self, free: int) -> None:
-        """Wait until the worker's state changes, for example because a message arrived or a handler finished."""
-        self._source.adjust_waiting_tasks(free)
-        try:
-            self._source.changed.clear()
-            await self._source.changed.wait()
-        finally:
-            self._source.adjust_waiting_tasks(-free)
+    @property
+    def _goes_on(self) -> bool:
+        return not (self._is_ending or self._buffer.is_closing or self._stop.is_set())
 
-    async def _process_message(self, message: QueueMessage) -> None:
+    async def _start_handlers(self) -> None:
+        buffer = self._buffer
+        while self._goes_on:
+            if not (self._free_slots and buffer.ready):
+                if self._free_slots:
+                    buffer.raise_error()
+                await buffer.wait_for_change(self._free_slots)
+            elif self._threads is not None:
+                for _ in range(min(self._free_slots, len(buffer.ready))):
+                    self._free_slots -= 1
+                    self._threads.start()
+                await buffer.wait_for_change(self._free_slots)
+            elif buffer.is_yield_due(now := self._loop.time()):
+                await asyncio.sleep(0)
+            elif (message := buffer.take(now)) is not None:
+                buffer.refill_soon(self._loop.call_soon)
+                self._free_slots -= 1
+                self._start_task(self._process(message, self._handle))
+        self._raise_exit()
+
+    async def _wait_for_handlers(self) -> None:
+        """Wait until all handlers have ended, and the messages of those that failed are returned."""
+        self._is_ending = True
+        while self._free_slots < self._concurrency:
+            await self._buffer.wait_for_change(0)
+        with self._stop_limit.enforce():
+            while self._tasks:
+                await asyncio.wait(self._tasks)
+        self._raise_exit()
+
+    def _raise_exit(self) -> None:
+        error, self._exit_exception = self._exit_exception, None
+        if error is not None:
+            raise error
+
+    def _start_task(self, work: Coroutine[Any, Any, None], context: Context | None = None) -> None:
+        task = asyncio.Task(work, loop=self._loop, context=context, eager_start=True)
+        if not task.done():
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
+
+    def _free_slot(self) -> None:
+        self._free_slots += 1
+        self._buffer.changed.set()
+
+    # -- in a task
+
+    async def _process(self, message: QueueMessage, handle: Callable[[QueueMessage], Awaitable[object]]) -> None:
+        task = self._running[message] = asyncio.current_task()
+        message.delivery.is_kept_alive = True
+        message._hold(id(task))
         error: BaseException | None
         try:
-            try:
-                await self._handle(message)
-                error = await message._find_settle_error() if message._has_pending_settlement else None
-            except GeneratorExit:
-                raise
-            except BaseException as raised:  # noqa: BLE001  `_return_to_queue` raises it again, or logs it
-                error = raised
-            if error is not None:
-                self._free_handler_slots(1)
-                self._settling_messages.add(message)
-                try:
-                    await self._return_to_queue(message, error)
-                finally:
-                    self._settling_messages.discard(message)
-                return
-            self._handled_messages.append(message)
-            if len(self._handled_messages) == self._running_handler_count:
-                self._finish()
-            elif len(self._handled_messages) == 1:
-                self._loop.call_soon(self._finish)
-                self._source.changed.set()  # `run` then wakes up right after `_finish`
-        finally:
-            del self._tasks[message]
-
-    def _finish(self) -> None:
-        """Free the slots of the handlers that have returned, and acknowledge their messages."""
-        finished = self._handled_messages
-        self._handled_messages = []
-        if not finished:
-            return
-        self._free_handler_slots(len(finished))
-        if not self._is_stopping:
-            self._source.free_capacity(finished)
-        if unsettled := [message for message in finished if message._needs_ack]:
-            self._acks_in_flight += len(unsettled)
-            self._source.acknowledge(unsettled, self._ack_callback)
+            await handle(message)
+            error = await message._find_settle_error() if message._has_pending_settlement else None
+        except GeneratorExit:
+            raise
+        except BaseException as raised:  # noqa: BLE001  `_return_to_queue` has it raised again, or logs it
+            error = raised
+        del self._running[message]
+        message._stop_holding()
+        self._buffer.demand.note_request(self._loop.time())
+        self._free_slot()
+        if message in self._overdue:
+            self._overdue.discard(message)
+            error = error and self._time_limit_error()
+        if error is None:
+            self._acks.add(message)
+        else:
+            await self._return_to_queue(message, error)
 
     async def _return_to_queue(self, message: QueueMessage, error: BaseException) -> None:
         """Return a message to the queue after its handler raised `error`, and log the error. The log includes the
         traceback, because the cause may lie deep in a library.
         """
-        if isinstance(error, SystemExit | KeyboardInterrupt):
+        is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
+        if is_exit:
             self._exit_exception = error
+            self._is_ending = True
+        if is_exit or (isinstance(error, asyncio.CancelledError) and is_current_task_cancelling()):
             await message._return_to_queue(error)
-            self._source.changed.set()
             return
-        if isinstance(error, asyncio.CancelledError) and is_current_task_cancelling():
-            await message._return_to_queue(error)
-            raise error
         end = ""
         try:
             if not await message._return_to_queue(error):
@@ -228,21 +205,90 @@ class MessageHandler:
         finally:
             _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
 
-    def _on_acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
-        self._source.settled(messages)
-        for position, result in results.items():
-            if isinstance(result, BaseException):  # the message is redelivered, and processing continues
-                _log.warning("%r was not handled: %r", messages[position], result)
-        self._acks_in_flight -= len(messages)
-        if not self._acks_in_flight:
-            self._acks_done.set()
+    # -- on a thread
 
-    def _free_handler_slots(self, slots: int) -> None:
-        """Mark `slots` handler tasks as free, and ask the queue consumer for that many more messages."""
-        self._running_handler_count -= slots
-        self._source.request_messages(slots)
-        self._source.changed.set()
+    def _work_on_thread(self) -> Callable[[], None]:
+        """Handle messages while some are ready. Return what the event loop must do with this thread's slot."""
+        buffer = self._buffer
+        post = buffer.mailbox.post
+        while self._goes_on and (message := buffer.take(self._loop.time())) is not None:
+            buffer.refill_soon(post)
+            self._running[message] = None
+            message.delivery.is_kept_alive = True
+            context = self._context.copy()
+            rest = context.run(self._call_on_thread, message)
+            if rest is not None:
+                return partial(self._finish_in_task, message, rest, context)
+            buffer.demand.note_request(self._loop.time())
+            post(self._on_returned, message)
+        return self._free_slot
 
-    def _stop(self, stopping: asyncio.Task[bool]) -> None:
-        self._is_stopping = True
-        self._source.changed.set()
+    def _call_on_thread(self, message: QueueMessage) -> Callable[[QueueMessage], Awaitable[object]] | None:
+        """Call a plain handler, and return what is left of its work for the event loop, if anything is."""
+        message._hold(get_ident())
+        try:
+            result = self._handle(message)
+            if result is not None and isinstance(result, GeneratorType | AsyncGeneratorType):
+                raise TypeError(_IS_GENERATOR)
+        except BaseException as error:  # noqa: BLE001  the task raises it again
+            return partial(_raise, error)
+        finally:
+            message._stop_holding()
+        if result is not None and inspect.isawaitable(result):
+            return lambda _: result
+        return (lambda _: asyncio.sleep(0)) if message._has_pending_settlement else None
+
+    def _on_returned(self, message: QueueMessage) -> None:
+        del self._running[message]
+        if message in self._overdue:
+            self._overdue.discard(message)  # it has had its verdict
+        else:
+            self._acks.add(message)
+
+    def _finish_in_task(
+        self, message: QueueMessage, rest: Callable[[QueueMessage], Awaitable[object]], context: Context
+    ) -> None:
+        if message in self._overdue:
+            self._on_returned(message)
+            self._free_slot()
+        else:
+            self._start_task(self._process(message, rest), context)
+
+    # -- time limits
+
+    def _check_time_limits(self) -> None:
+        """End the handlers that have exceeded the time limit, and set a timer for the next one that may."""
+        if self._limit_ms is None:
+            return
+        self._buffer.mailbox.drain()
+        now = self._loop.time()
+        next_due = now + self._limit_ms / 1000
+        for message, task in self._running.copy().items():
+            delivery = message.delivery
+            if message.is_settled or delivery.lease.is_fixed or message in self._overdue:
+                continue
+            due = max((delivery.taken or 0) + self._limit_ms / 1000, delivery.extended_to)
+            if due > now:
+                next_due = min(next_due, due)
+                continue
+            self._overdue.add(message)
+            delivery.is_kept_alive = False
+            if task is None:
+                self._start_task(self._return_to_queue(message, self._time_limit_error()))
+            else:
+                task.cancel()
+        self._limit_timer = self._loop.call_at(next_due, self._check_time_limits)
+
+    def _time_limit_error(self) -> TimeoutError:
+        return TimeoutError(f"the handler did not finish within the worker's lease_ms of {self._limit_ms} ms")
+
+    def _cancel_handlers(self, lease: Lease) -> None:
+        """Cancel the handlers of a lost lease, because other workers may have their messages."""
+        for message, task in self._running.copy().items():
+            if task is not None and message.delivery.lease is lease and message._needs_ack:
+                _log.warning("%r has lost its lease, so its handler is cancelled", message)
+                task.cancel()
+
+
+def _raise(error: BaseException, _message: QueueMessage) -> Awaitable[object]:
+    raise error

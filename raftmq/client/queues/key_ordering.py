@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from raftmq.client.queues.acknowledgements import SettleCallback, Settler, SettleResult
@@ -35,11 +35,11 @@ KEY_RUN_MAX = 1_000
 class SameKeySequenceOwner(Protocol):
     """The methods of a queue consumer that `SameKeySequence` needs to deliver messages with the same key in order."""
 
-    _same_key_sequences: dict[SameKeySequence, None]
+    same_key_sequences: dict[SameKeySequence, None]
+    settler: Callable[[int], Settler]
 
-    def _make_available(self, message: QueueMessage) -> None: ...
-    def _release_messages(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
-    def _settler(self, partition: int) -> Settler: ...
+    def make_available(self, message: QueueMessage) -> None: ...
+    def release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]: ...
 
 
 def first_per_key(worker: SameKeySequenceOwner, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
@@ -79,25 +79,25 @@ class SameKeySequence:
         self._acks_done.set()
         self._slow_check_timer = asyncio.get_running_loop().call_later(IDLE_S, self._requeue_if_slow)
         messages[0]._key_run = self
-        worker._same_key_sequences[self] = None
+        worker.same_key_sequences[self] = None
 
     def deliver_next(self) -> None:
         """Make the next message with this key available to the application, now that the previous one is finished."""
         if self._waiting_messages:
             message = self._waiting_messages.popleft()
             message._key_run, self._current = self, message.delivery
-            self._worker._make_available(message)
+            self._worker.make_available(message)
         if not self._waiting_messages:
             self.end()
 
     def end(self) -> None:
         """Release the messages that the application has not received yet."""
         self._slow_check_timer.cancel()
-        self._worker._same_key_sequences.pop(self, None)
+        self._worker.same_key_sequences.pop(self, None)
         back = list(self._waiting_messages)
         self._waiting_messages = deque()
         if back:
-            self._worker._release_messages(back)
+            self._worker.release(back)
 
     def _requeue_if_slow(self) -> None:
         """Requeue the prefetched messages with this key if the current one is slow to process. Otherwise they would use
@@ -147,7 +147,7 @@ class SameKeySequence:
             for _, callback in acks:
                 callback.set_exception(_out_of_order_error())
         else:
-            self._worker._settler(self._current.partition).ack_together(acks)
+            self._worker.settler(self._current.partition).ack_together(acks)
 
     def _on_settled(self, *, is_done: bool, goes_on: bool) -> None:
         self._acks_in_flight -= 1

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from raftmq.client.queues.acknowledgements import TOKENS_MAX, SettleKind, Settler, SettleResult
@@ -48,6 +48,7 @@ class Lease:
     """Whether its only message may have crashed a worker (``ReceiveResponse.is_suspect``)."""
     ends_by: float = math.inf
     """When the lease must have ended unless it is extended, or the partition has had no leader."""
+    received_at: float = 0.0
 
     @property
     def left_ms(self) -> int:
@@ -70,12 +71,18 @@ class LeasedDelivery:
     offset: int
     token: bytes
     lease: Lease
+    size: int = 0
+    """The bytes of the message's key, value and headers."""
     taken: float | None = None
     """When the application received the message, or None while it is only prefetched."""
     abandoned: float | None = None
     """When the application dropped the message without settling it."""
     uses_capacity: bool = True
     """Whether the message counts against the prefetch limit, because the application has not finished it."""
+    is_kept_alive: bool = False
+    """Whether the lease is extended despite the worker's ``lease_ms``, because the worker itself ends the message."""
+    extended_to: float = 0.0
+    """The time up to which the application has extended the lease."""
     is_logged: bool = False
     """Whether the warning about slow processing has been logged."""
 
@@ -97,6 +104,8 @@ class LeaseRenewer:
         self._lease_ms = lease_ms
         self._held_deliveries: dict[LeasedDelivery, None] = {}
         """The held messages in order of arrival, so that simulated runs are repeatable."""
+        self.held_bytes = 0
+        """The size of the messages that count against the prefetch limit."""
         self._abandoned: dict[LeasedDelivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
         self._loop = asyncio.get_running_loop()
@@ -125,9 +134,10 @@ class LeaseRenewer:
         self.has_no_suspect.clear()
         return True
 
-    def start_renewing(self, deliveries: Iterable[LeasedDelivery], lease: Lease) -> None:
+    def start_renewing(self, deliveries: Sequence[LeasedDelivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
         self._held_deliveries.update(dict.fromkeys(deliveries))
+        self.held_bytes += sum([delivery.size for delivery in deliveries])
         lease.ends_by = self._loop.time() + lease.length_ms / 1000
         self._set_timer(lease.renew_at)
 
@@ -148,6 +158,7 @@ class LeaseRenewer:
             if delivery.uses_capacity and delivery in held:
                 delivery.uses_capacity = False
                 count += 1
+                self.held_bytes -= delivery.size
         if count:
             self._on_capacity_freed(count)
 
@@ -232,9 +243,11 @@ class LeaseRenewer:
         taken = delivery.taken
         if taken is None or delivery.abandoned is not None:
             return lease.length_ms > 0 and not lease.is_fixed
-        is_limited = lease.is_fixed or self._lease_ms is not None
+        is_limited = lease.is_fixed or (self._lease_ms is not None and not delivery.is_kept_alive)
         if not lease.length_ms or (is_limited and not lease.left_ms):
             self.forget(delivery)
+            if lease.is_fixed and lease.length_ms:
+                self._report_lost(lease)
             return False
         if is_limited:
             self._set_timer(lease.since + lease.length_ms / 1000)

@@ -10,11 +10,12 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
+from raftmq.client.completion.handler_records import HandlerRecords, Holder, holder_for, note_verdict, wait_until_stored
 from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling
 from raftmq.client.queues.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.queues.leases import Lease as Lease
 from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
-from raftmq.client.tracing import processing, trace_send, with_work
+from raftmq.client.tracing import is_tracing, processing, trace_send, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
@@ -29,6 +30,8 @@ RETURNS_MAX = 10
 `QueueMessage._return_to_queue`.
 """
 
+_CANCELLED_ELSEWHERE = "CancelledError: an operation that the handler was awaiting was cancelled"
+
 P = ParamSpec("P")
 R = TypeVar("R")
 SettleMethod = Callable[Concatenate["QueueMessage", P], Coroutine[Any, Any, R]]
@@ -42,6 +45,7 @@ class MessageOwner(Protocol):
     _leases: LeaseRenewer
 
     def _settler(self, partition: int) -> Settler: ...
+    def _acknowledge_in_background(self, message: QueueMessage, *, from_thread: bool = False) -> bool: ...
     def _forget(self, delivery: LeasedDelivery) -> None: ...
     def _on_message_abandoned(self, delivery: LeasedDelivery) -> None: ...
 
@@ -79,8 +83,12 @@ class QueueMessage:
     """A message that is leased to this queue consumer. Acknowledge or reject it once, with one of its methods or with
     ``async with``:
 
-        async with message:       # acknowledged at the end of the block; retried if the block raises
+        async with message:       # acknowledged in the background after the block; retried if the block raises
             await handle(message.value)
+
+    An acknowledgement first waits for the records that the task or thread has enqueued through the same client since
+    it took the message or entered its block. If one has failed and the program has not taken its error, `ack` raises
+    that error, and the message stays leased.
 
     Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
     group with ``late_acks``, `ack` raises it only if another worker does have it. After an error with outcome
@@ -88,9 +96,12 @@ class QueueMessage:
     """
 
     __slots__ = (
+        "_is_handled",
         "_is_in_transaction",
         "_key_run",
+        "_marks",
         "_processing_context",
+        "_records",
         "_requested_settlement",
         "_settle_error",
         "_worker",
@@ -117,8 +128,8 @@ class QueueMessage:
         self.offset = wire.offset
         self.token = wire.token
         """Identifies the lease. Any process can pass it to `Queues.settle` until the lease expires."""
-        self.key: bytes | None = record.key if record.HasField("key") else None
-        self.value: bytes | None = record.value if record.HasField("value") else None
+        self.key: bytes | None = record.key or (b"" if record.HasField("key") else None)
+        self.value: bytes | None = record.value or (b"" if record.HasField("value") else None)
         self.headers = (
             tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
         )
@@ -141,11 +152,20 @@ class QueueMessage:
         """The settlement that the application has called but not yet awaited."""
         self._settle_error: RaftmqError | None = None
         """The error that rejected the last settlement."""
+        self._is_handled = False
+        """Whether the worker acknowledges the message in the background."""
         self._is_in_transaction = False
         """Whether an open transaction will acknowledge the message."""
         self._processing_context: contextlib.AbstractContextManager[object] | None = None
         """The ``async with`` block that the application is in."""
-        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
+        self._marks: tuple[tuple[Holder, HandlerRecords], ...] = ()
+        """The tasks and threads that hold the message, each with the beginning of its records since then."""
+        self._records: tuple[HandlerRecords, ...] = ()
+        """The records of those that no longer hold it."""
+        size = len(self.value or b"") + len(self.key or b"")
+        for _, content in self.headers:
+            size += len(content)
+        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease, size)
         """The worker's internal state for the message."""
         self.is_settled = False
         """Whether the application has settled the message, or handed it to another process."""
@@ -211,22 +231,23 @@ class QueueMessage:
         if undelivered:
             self._requested_settlement = None
             check_loop("the message", self.delivery.lease.loop)
+            note_verdict(self._handler_records(), will_be_repeated=True)
             await self._release_unseen()
         else:
             await self._settle(SettleKind.RELEASE)
 
     @_remember_settlement_call
-    async def retry(self, *, delay_ms: int | None = None, error: str = "") -> bool:
+    async def retry(self, *, delay_ms: int | None = None, error: str | BaseException = "") -> bool:
         """Mark the message as failed, and redeliver it after `delay_ms`, or after the queue's back-off if that is None.
 
-        `error` describes the failure for operators, and its first 1,024 bytes are kept. Returns False if the message
-        has failed too often and was parked or dropped, according to the group's settings.
+        `error` is a text or an exception that describes the failure for operators, and its first 1,024 bytes are kept.
+        Returns False if the message has failed too often and was parked or dropped, according to the group's settings.
         """
         result = await self._settle(SettleKind.RETRY, delay_ms=delay_ms, error=error)
         return not result.is_at_end
 
     @_remember_settlement_call
-    async def park(self, reason: str, *, error: str = "") -> None:
+    async def park(self, reason: str, *, error: str | BaseException = "") -> None:
         """Dead-letter the message. It is not delivered again until an operator redrives it.
 
         `reason` is a short text to filter by, and its first 128 bytes are kept. `error` is the same as in `retry`.
@@ -265,6 +286,7 @@ class QueueMessage:
         self.delivery.lease.length_ms = left_ms
         self.delivery.lease.since = began
         self.delivery.lease.ends_by = self.delivery.lease.loop.time() + left_ms / 1000
+        self.delivery.extended_to = began + left_ms / 1000
         if alone and not self.is_settled:
             self._worker._leases.watch(self.delivery)
 
@@ -284,13 +306,18 @@ class QueueMessage:
         *,
         delay_ms: int | None = None,
         reason: str = "",
-        error: str = "",
+        error: str | BaseException = "",
         processed_key: bytes = b"",
     ) -> SettleResult:
         self._requested_settlement = None
         check_loop("the message", self.delivery.lease.loop)
         settler = self._worker._settler(self.partition)
+        if kind is SettleKind.ACK:
+            await self._wait_for_records()
+        else:
+            note_verdict(self._handler_records(), will_be_repeated=kind is not SettleKind.PARK)
         try:
+            error = _checked_error_text(error, reason, delay_ms)
             if self._key_run is not None and kind is not SettleKind.RELEASE:
                 await self._key_run.wait_for_earlier_acks()
             result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
@@ -302,6 +329,31 @@ class QueueMessage:
         else:
             self.settled()
         return result
+
+    def _hold(self, identity: int) -> None:
+        """Count the records that the caller enqueues from now on as this message's. `identity` identifies the caller's
+        task or thread.
+        """
+        holder = holder_for(identity)
+        if not self._marks or self._marks[-1][0] is not holder:
+            self._marks += ((holder, holder.mark(id(self.delivery.lease.loop))),)
+
+    def _stop_holding(self) -> None:
+        """Count no more records as this message's, because its block or handler has ended."""
+        self._records = self._handler_records()
+        self._marks = ()
+
+    def _handler_records(self) -> tuple[HandlerRecords, ...]:
+        records = self._records
+        for holder, mark in self._marks:
+            if mark.is_used:
+                records += holder.since(mark, id(self.delivery.lease.loop))
+        return records
+
+    async def _wait_for_records(self) -> None:
+        """Wait until the records of this message are stored, and raise the error of one whose failure stands."""
+        if records := self._handler_records():
+            await wait_until_stored(records)
 
     def _mark_finished(self) -> None:
         """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
@@ -341,7 +393,7 @@ class QueueMessage:
         """Detach the message from a transaction that `error` has aborted. The message stays leased to this consumer."""
         self._is_in_transaction = False
         if not self.is_settled:
-            text = f"the transaction was aborted: {type(error).__name__}: {error}"
+            text = f"the transaction was aborted: {describe_error(error)}"
             self._settle_error = error if isinstance(error, RaftmqError) else PreconditionFailed(text)
 
     def settled(self) -> None:
@@ -352,20 +404,36 @@ class QueueMessage:
         self._requeue_key_followers()
         if not self.is_settled:
             self.is_settled = True
+            self._marks = self._records = ()
             self._worker._forget(self.delivery)
 
     async def __aenter__(self) -> Self:
-        self._processing_context = processing(self)
-        self._processing_context.__enter__()
+        self._enter_block(id(asyncio.current_task()))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        block = self._processing_context
-        self._processing_context = None
-        if block is not None:
+        if not (self._leave_block(kind, error, trace) and self._worker._acknowledge_in_background(self)):
+            await self._settle_after_block(error)
+
+    def _enter_block(self, identity: int) -> None:
+        self._hold(identity)
+        if is_tracing():
+            self._processing_context = processing(self)
+            self._processing_context.__enter__()
+
+    def _leave_block(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        """End the block on the application's thread. Return whether an acknowledgement is all that may be left."""
+        self._stop_holding()
+        if (block := self._processing_context) is not None:
+            self._processing_context = None
             block.__exit__(kind, error, trace)
+        return error is None and not self._has_pending_settlement
+
+    async def _settle_after_block(self, error: BaseException | None) -> None:
         if error is None and self._has_pending_settlement:
             error = await self._find_settle_error()
         if error is not None:
@@ -376,9 +444,9 @@ class QueueMessage:
     @property
     def _needs_ack(self) -> bool:
         """Whether the message still needs an acknowledgement: it is neither acknowledged nor rejected, and not part of
-        a transaction.
+        a transaction, and no acknowledgement is under way in the background.
         """
-        return not (self.is_settled or self._is_in_transaction)
+        return not (self.is_settled or self._is_in_transaction or self._is_handled)
 
     @property
     def _has_pending_settlement(self) -> bool:
@@ -408,6 +476,7 @@ class QueueMessage:
         too long.
         """
         await self._find_settle_error()
+        note_verdict(self._handler_records(), will_be_repeated=True)
         if error is self._settle_error and isinstance(error, Unavailable):
             self.settled()  # no node accepted the settlement in time; it is redelivered when the lease expires
         if self.is_settled:
@@ -415,8 +484,7 @@ class QueueMessage:
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_current_task_cancelling()
         with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
             if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
-                text = "an operation that the handler was awaiting was cancelled" if is_cancelled_elsewhere else error
-                return await self.retry(error=f"{type(error).__name__}: {text}")
+                return await self.retry(error=_CANCELLED_ELSEWHERE if is_cancelled_elsewhere else error)
             await self.release()
         return True
 
@@ -431,6 +499,7 @@ async def ack_and_publish(
     check_loop("the message", messages[0].delivery.lease.loop)
     settler = messages[0]._worker._settler(messages[0].partition)
     records = with_work(records)
+    await wait_for_records(messages)
     try:
         with trace_send(messages[0].topic, records, is_fixed=True):
             tokens = [message.token for message in messages]
@@ -444,6 +513,12 @@ async def ack_and_publish(
     return receipt
 
 
+async def wait_for_records(messages: Sequence[QueueMessage]) -> None:
+    """Wait until the records that were enqueued for `messages` are stored. Raises the error of one that has failed."""
+    for message in messages:
+        await message._wait_for_records()
+
+
 async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
     """Wait until all earlier messages with the same keys are acknowledged.
 
@@ -452,6 +527,34 @@ async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
     for message in messages:
         if message._key_run is not None:
             await message._key_run.wait_for_earlier_acks()
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the text by which operators tell this error from others: its type and message, and those of its cause or
+    of the errors that it groups.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(dict.fromkeys(map(describe_error, error.exceptions)))
+    cause = error.__cause__
+    return _type_and_message(error) + ("" if cause is None else f" (caused by {_type_and_message(cause)})")
+
+
+def _type_and_message(error: BaseException) -> str:
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:  # noqa: BLE001  the message needs its verdict even if the error's `__str__` is broken
+        return type(error).__name__
+
+
+def _checked_error_text(error: object, reason: object, delay_ms: object) -> str:
+    """Return the text of a verdict's `error`. Raises InvalidArgument if one of the arguments has the wrong type."""
+    if not isinstance(reason, str):
+        raise InvalidArgument(f"must be a str, not {type(reason).__name__}", field="reason")
+    if not isinstance(delay_ms, int | float | None):
+        raise InvalidArgument(f"must be a number, not {type(delay_ms).__name__}", field="delay_ms")
+    if not isinstance(error, str | BaseException):
+        raise InvalidArgument(f"must be a str or an exception, not {type(error).__name__}", field="error")
+    return error if isinstance(error, str) else describe_error(error)
 
 
 def _may_have_lost_lease(error: BaseException) -> bool:

@@ -6,10 +6,17 @@ number adapts to the application's processing time per message.
 
 from __future__ import annotations
 
-PREFETCH_MAX = 128
+from math import exp
+
+PREFETCH_MAX = 2_000
 """The default for the maximum number of messages that a worker holds."""
+PREFETCH_BYTES_MAX = 8 * 1024 * 1024
+"""By default, a worker that holds this many bytes of messages prefetches no more."""
 AHEAD_S = 0.5
 """Seconds of work for which messages are prefetched."""
+LIMITED_AHEAD_S = 0.05
+"""The same if the queue has a rate limit, in seconds of the worker's own share of that rate. A worker that saved up
+more while its handler was slow would exceed the limit afterwards."""
 IDLE_S = 1.0
 """An application that has not asked for a message for this many seconds counts as busy, and its prefetched messages are
 released.
@@ -25,7 +32,8 @@ class Demand:
     """Estimates how many messages a queue worker should prefetch, based on how fast the application consumes them.
 
     If the application sets ``prefetch``, that many are fetched regardless of processing time. If it is None, the number
-    adapts. All times are in seconds on one clock.
+    adapts. All times are in seconds on one clock. Handler threads update the estimates without a lock, because a lost
+    update only makes them a little older.
     """
 
     def __init__(self, prefetch: int | None) -> None:
@@ -45,6 +53,25 @@ class Demand:
         self._last_activity_at = 0.0
         """When the application last asked for a message or received one."""
         self._last_delivered_at = 0.0
+        self._limited_ahead_s: float | None = None
+        """The seconds of deliveries that may be prefetched, or None if the queue has no rate limit."""
+        self._deliveries_per_s = 0.0
+        """The recent rate of deliveries to the application. It is measured only under a rate limit."""
+
+    @property
+    def _target(self) -> int:
+        """The number of messages to have ready beyond those that the application waits for."""
+        if self._limited_ahead_s is None:
+            return self._prefetch_target
+        return min(self._prefetch_target, int(self._deliveries_per_s * self._limited_ahead_s))
+
+    @property
+    def most_to_keep(self) -> int:
+        """The number of ready messages to keep once they have waited for IDLE_S."""
+        return 2 * self._prefetch_target + 1 if self._is_adaptive else self.most
+
+    def note_response(self, round_trip_s: float, is_rate_limited: bool) -> None:
+        self._limited_ahead_s = LIMITED_AHEAD_S + min(round_trip_s, AHEAD_S) if is_rate_limited else None
 
     def raise_prefetch_limit(self, tasks: int) -> int:
         """Raise the prefetch limit to suit `tasks` concurrent handlers, and return by how many messages it grew."""
@@ -53,14 +80,14 @@ class Demand:
             self.most = max(before, tasks + PREFETCH_MAX)
         return self.most - before
 
-    def count_to_fetch(self, unstarted: int) -> int:
+    def count_to_fetch(self, unstarted: int, held_bytes: int = 0) -> int:
         """Return how many more messages to fetch. `unstarted` is the number that are already prefetched or requested.
 
         A negative result is a surplus.
         """
-        if self._is_idle:
+        if self._is_idle or (self._is_adaptive and held_bytes >= PREFETCH_BYTES_MAX):
             return self.asking - unstarted
-        return self.asking + self._is_request_expected + self._prefetch_target - unstarted
+        return self.asking + self._is_request_expected + self._target - unstarted
 
     @property
     def max_messages_per_poll(self) -> int:
@@ -76,31 +103,29 @@ class Demand:
         Fetching is otherwise delayed, because a response with one message costs as much as a response with many.
         """
         is_awaited = unstarted < self.asking + self._is_request_expected
-        return wanted > 0 and (is_awaited or 2 * wanted >= min(self._prefetch_target, self.most // 2))
+        return wanted > 0 and (is_awaited or 2 * wanted >= min(self._target, self.most // 2))
 
     @property
     def is_prefetching(self) -> bool:
         """Whether the worker prefetches messages before the application asks, which it does only for a fast
         application.
         """
-        return self._prefetch_target > 0 and not self._is_idle
+        return self._target > 0 and not self._is_idle
 
-    def note_request(self, now: float, tasks: int = 1) -> None:
-        """Record that `tasks` application tasks each want a message, and adapt the prefetch limit to their processing
-        speed.
-        """
+    def note_request(self, now: float) -> None:
+        """Record that an application task wants a message, and adapt the prefetch target to its processing speed."""
         if self._is_adaptive and not self._is_request_expected:
-            took_s = now - self._last_delivered_at
-            self._mean_processing_s += (took_s - self._mean_processing_s) * (
-                1 - (1 - WEIGHT) ** tasks if self._mean_processing_s else 1
-            )
-            doubled = (self._prefetch_target + 1) * 2 ** min(tasks, PREFETCH_MAX.bit_length()) - 1
-            self._prefetch_target = min(PREFETCH_MAX, doubled, int(AHEAD_S / max(self._mean_processing_s, 1e-6)))
+            mean_s = self._mean_processing_s
+            took_s = max(now - self._last_delivered_at, 1e-6)
+            self._mean_processing_s = mean_s = mean_s + (took_s - mean_s) * WEIGHT if mean_s else took_s
+            self._prefetch_target = min(PREFETCH_MAX, 2 * self._prefetch_target + 1, int(AHEAD_S / mean_s))
         self._last_activity_at = now
         self._is_idle = False
 
     def note_delivered(self, now: float) -> None:
         """Record that the application has received a message."""
+        if self._limited_ahead_s is not None:
+            self._deliveries_per_s = self._deliveries_per_s * exp(min(0.0, self._last_delivered_at - now)) + 1
         self._last_activity_at = self._last_delivered_at = now
         self._is_request_expected = False
 

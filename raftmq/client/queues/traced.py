@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from inspect import isawaitable
 from time import time_ns
 
-from raftmq.client.queues.handler_loop import AsyncHandle
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.callbacks import is_async
+from raftmq.client.queues.handler_loop import Handle
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.tracing import (
     processing,
     require_tracing,
@@ -21,9 +25,25 @@ class TracedWorker(QueueWorker):
         require_tracing().received([message], self.group, began_ns)
         return message
 
-    def _wrap_handler(self, handle: AsyncHandle) -> AsyncHandle:
-        async def call(message: QueueMessage) -> None:
+    def _take_on_thread(self, wait: Callable[[], bool]) -> QueueMessage | None:
+        began_ns = time_ns()
+        message = super()._take_on_thread(wait)
+        if message is not None:
+            require_tracing().received([message], self.group, began_ns)
+        return message
+
+    def _wrap_handler(self, handle: Handle) -> Handle:
+        async def call_in_task(message: QueueMessage) -> None:
             with processing(message):
                 await handle(message)
 
-        return call
+        async def finish_in_task(message: QueueMessage, rest: Awaitable[object]) -> None:
+            with processing(message):
+                await rest
+
+        def call_on_thread(message: QueueMessage) -> object:
+            with processing(message):
+                result = handle(message)
+            return finish_in_task(message, result) if isawaitable(result) else result
+
+        return call_in_task if is_async(handle) else call_on_thread

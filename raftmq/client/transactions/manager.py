@@ -179,14 +179,12 @@ class TransactionManager:
         for producer in self.producers.values():
             producer.start_over()
 
-    def seal(self) -> None:
-        """Flush the batches of all producers in the transaction, and reject further records."""
-        for producer in self.producers.values():
-            producer.seal()
-
     async def wait_for_delivery(self) -> None:
-        """Wait until all records are stored, or raise the error of one that failed."""
-        for producer in [*self.producers.values()]:
+        """Reject further records, and wait until all are stored, or raise the error of one that failed."""
+        producers = [*self.producers.values()]
+        for producer in producers:
+            await producer.seal()
+        for producer in producers:
             await producer.flush()
         self.raise_failure()
 

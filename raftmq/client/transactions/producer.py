@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Sequence
+from typing import Any, Protocol
 
+from raftmq.client.completion.failures import Failure
+from raftmq.client.completion.handler_records import HandlerRecords
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.net.router import Router
-from raftmq.client.producing.accumulator import ProducerBatch, ProducerSettings
+from raftmq.client.producing.accumulator import ProducerSettings
 from raftmq.client.producing.producer import Producer
+from raftmq.client.producing.receipts import Receiver
 from raftmq.client.producing.sender import ProducerIdSource
 from raftmq.client.producing.traced import TracedProducer
-from raftmq.errors import RaftmqError
+from raftmq.errors import Outcome, RaftmqError, with_outcome
 
 BUFFER_BYTES = 64 * 1024 * 1024
 """How many bytes of records for a topic may wait for their acknowledgement."""
@@ -18,19 +23,26 @@ BUFFER_BYTES = 64 * 1024 * 1024
 class TransactionOwner(ProducerIdSource, Protocol):
     """The operations that a `TransactionProducer` needs from the owner of its transactional id."""
 
+    failure: RaftmqError | None
+
     def fail(self, error: RaftmqError) -> None: ...
-    def raise_failure(self) -> None: ...
 
 
 class TransactionProducer(Producer):
-    """Sends the records of successive transactions to one topic."""
+    """Sends the records of successive transactions to one topic. Their failures abort the transaction, and so do
+    not stand.
+    """
 
     def __init__(self, topic: str, router: Router, settings: ProducerSettings, user: TransactionOwner) -> None:
-        super().__init__(topic, router, settings, buffer_bytes=BUFFER_BYTES, identities=user)
+        super().__init__(
+            topic, router, settings, buffer_bytes=BUFFER_BYTES, open_objects=OpenObjects(), identities=user
+        )
         self._transaction_owner = user
 
-    def seal(self) -> None:
+    async def seal(self) -> None:
         """Send all batches immediately, and reject further records, such as those from a task that is still running."""
+        self._takes_handovers = False
+        await self._take_waiting_records()
         self._open = False
         self._buffer_budget.close()
         for _, sender in sorted(self._senders.items()):
@@ -40,30 +52,37 @@ class TransactionProducer(Producer):
         """Start accepting records again, for the next transaction."""
         for sender in self._senders.values():
             sender.start_over()
-        self._open = True
+        self._open = self._takes_handovers = True
 
     def fail(self, error: RaftmqError) -> None:
         """Fail all records with `error`, and stop sending permanently. The caller must still await `stop_senders`."""
-        self._open = False
+        self._open = self._takes_handovers = False
         self._buffer_budget.close()
         for _, sender in sorted(self._senders.items()):
             sender.fail(error)
 
     async def stop_senders(self) -> None:
+        self._mailbox.drain()
+        await self._take_waiting_records()  # they must not fail the next transaction
         for _, sender in sorted(self._senders.items()):
             await sender.stop()
 
-    def _on_batch_finished(self, batch: ProducerBatch) -> None:
-        super()._on_batch_finished(batch)
-        if batch.error is not None:
-            batch.mark_errors_retrieved()
-            self._transaction_owner.fail(batch.error)
+    def _fail(
+        self,
+        error: RaftmqError,
+        receivers: Sequence[Receiver[Any]],
+        owners: Sequence[HandlerRecords | None],
+        records_each: int = 1,
+    ) -> None:
+        unreported = Failure(self.topic, error)
+        for receiver in receivers:
+            receiver.fail(error, unreported, records_each)
+        self._transaction_owner.fail(error)
 
-    def _check_open(self) -> None:
-        if not self._open:
-            self._transaction_owner.raise_failure()
-            raise RuntimeError("the transaction has ended, and accepts no more records")
-        super()._check_open()
+    def _not_open_error(self, block: str) -> Exception:
+        if (failure := self._transaction_owner.failure) is not None:
+            return with_outcome(failure, Outcome.NOT_APPLIED)
+        return RuntimeError("the transaction has ended, and accepts no more records")
 
 
 class TracedTransactionProducer(TracedProducer, TransactionProducer):

@@ -28,7 +28,7 @@ from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.membership import Partition
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.queues.acknowledgements import Settler
-from raftmq.client.queues.message import QueueMessage, wait_for_earlier_acks
+from raftmq.client.queues.message import QueueMessage, wait_for_earlier_acks, wait_for_records
 from raftmq.client.transactions.manager import TransactionManager, TransactionSettings
 from raftmq.client.transactions.producer import TransactionProducer
 from raftmq.client.types import ConsumedRecord, Headers, RecordReceipt
@@ -150,13 +150,16 @@ class Transaction:
     # -- the block ---------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        await self._manager.begin(self._settings)
-        try:
-            if self._consumer is not None:
-                self._consumer._begin_transaction()
-        except BaseException:
-            self._manager.is_busy = False
-            raise
+        if self._consumer is None:
+            await self._manager.begin(self._settings)
+        else:
+            self._consumer._check_free_for_transaction()
+            try:
+                await self._consumer._begin_transaction()
+                await self._manager.begin(self._settings)
+            except BaseException:
+                self._consumer._end_transaction(is_committed=False)  # nothing will process the records returned so far
+                raise
         self._messages_to_ack = {}
         self._offset_commits = []
         self._loop_affinity.bind_to_running_loop()
@@ -184,7 +187,6 @@ class Transaction:
         """Wait for the transaction's records, offsets and acknowledgements to be stored, and commit. On an error,
         abort.
         """
-        self._manager.seal()
         work = [self._manager.wait_for_delivery()]
         if self._consumer is not None:
             work.append(self._consumer._commit_in_transaction(self._manager.transaction()))
@@ -228,6 +230,7 @@ class Transaction:
         )
 
     async def _acknowledge(self, settler: Settler, messages: list[QueueMessage]) -> None:
+        await wait_for_records(messages)
         try:
             await wait_for_earlier_acks(messages)
             await settler.ack_in_transaction(self._manager.transaction(), [message.token for message in messages])

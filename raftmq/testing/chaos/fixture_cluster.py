@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from rich.console import Console
 
-from raftmq.client.net.event_loop import LoopThread
+from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.testing.chaos import faults, proxies
 from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cluster
 from raftmq.testing.chaos.experiment import Experiment

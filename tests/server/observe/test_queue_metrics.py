@@ -12,7 +12,8 @@ from structlog.testing import capture_logs
 
 from raftmq.client import Client
 from raftmq.client.admin.queues import QueueCounts, QueueSettings
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.common.ids import GroupId, LeaseId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.invariants import check_state_counts

@@ -7,8 +7,10 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.net.router import Router
-from raftmq.client.queues.worker import QueueWorker, WorkerSettings
+from raftmq.client.queues.receive_calls import WorkerSettings
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.v1 import queue_pb2
 
@@ -67,11 +69,11 @@ class Partition:
 
     def worker(self, prefetch: int | None = None, lease_ms: int | None = None) -> QueueWorker:
         settings = WorkerSettings("w", lease_ms, prefetch, 1000, None, unavailable_timeout_ms=60_000)
-        return QueueWorker(cast(Router, self), "orders", "billing", settings)
+        return QueueWorker(cast(Router, self), "orders", "billing", settings, OpenObjects())
 
     @staticmethod
     async def _topic(_: str, _partitions: object) -> Any:
-        return SimpleNamespace(partitions=[SimpleNamespace(partition=0)])
+        return SimpleNamespace(topic_id=1, partitions=[SimpleNamespace(partition=0)])
 
 
 async def until(holds: Callable[[], object]) -> None:

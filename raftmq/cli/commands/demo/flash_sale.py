@@ -19,7 +19,7 @@ from raftmq.cli.commands.demo.delivery_verification import Check, report
 from raftmq.cli.commands.demo.progress import View
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.net.connection import Address, NodeChannel
-from raftmq.client.queues.worker import QueueMessage
+from raftmq.client.queues.message import QueueMessage
 from raftmq.common import rpc_methods
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import Outcome, RaftmqError

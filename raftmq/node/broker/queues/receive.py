@@ -211,6 +211,7 @@ class ReceiveMethod:
             await self._view.replicas.barrier(partition.group, limit_ms)
         response = self._build_response(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
+        response.is_rate_limited = bool(group.settings.drain_per_s)
         # Quotas delay the messages of a stream, whereas they reject a unary call.
         response.offers_stream = not (context.forwarded or self._dispatcher.quotas.active)
         if received.acked is not None:

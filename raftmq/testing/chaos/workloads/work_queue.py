@@ -15,7 +15,8 @@ from typing import Any
 
 from raftmq.client import Client, NewRecord
 from raftmq.client.admin.queues import QueueSettings
-from raftmq.client.queues.worker import QueueMessage, QueueWorker
+from raftmq.client.queues.message import QueueMessage
+from raftmq.client.queues.worker import QueueWorker
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.chaos.experiment import WorkQueue

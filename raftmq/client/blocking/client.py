@@ -1,0 +1,205 @@
+"""Provides `connect` and the `BlockingClient` that it returns."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial, wraps
+from typing import (
+    Any,
+    Concatenate,
+    Literal,
+    Self,
+    Unpack,
+    overload,
+)
+
+from raftmq.client.blocking.admin import WaitingParts, eager
+from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
+from raftmq.client.blocking.facade import Facade, waited
+from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
+from raftmq.client.blocking.producer import BlockingProducer
+from raftmq.client.blocking.table import WithTables
+from raftmq.client.blocking.transactions import BlockingTransaction
+from raftmq.client.blocking.worker import BlockingWorker
+from raftmq.client.callbacks import is_async
+from raftmq.client.client import Client
+from raftmq.client.client import connect as connect_async
+from raftmq.client.consuming.commits import RebalanceCallback
+from raftmq.client.consuming.consumer import Start, Until
+from raftmq.client.consuming.group_options import GroupOptions as _GroupOptions
+from raftmq.client.consuming.membership import Partition
+from raftmq.client.queues.message import QueueMessage as QueueMessage
+from raftmq.client.types import Isolation
+
+
+def _blocking_factory[**P, Made: Facade[Any]](
+    method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
+) -> Callable[Concatenate[BlockingClient, P], Made]:
+    """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
+
+    @wraps(method)
+    def call(client: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> Made:
+        async def make() -> Any:
+            return method(client._inner, *args, **kwargs)
+
+        return facade(client._thread, client._thread.run(make()))
+
+    return call
+
+
+_CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_assigned", "on_revoked", "on_lost")
+
+
+def _wrap_in_own_thread(callback: RebalanceCallback) -> RebalanceCallback:
+    """Wrap a rebalance callback so that it runs on its own thread, and cannot block the client's event loop.
+
+    Coroutine functions and returned awaitables still run on the event loop.
+    """
+
+    async def call(partitions: Sequence[Partition]) -> None:
+        result = callback(partitions) if is_async(callback) else await run_in_thread(partial(callback, partitions))
+        if inspect.isawaitable(result):
+            await result
+
+    return call
+
+
+class BlockingClient(WithTables):
+    """A blocking connection to a cluster. Create it with `connect`, and use it in a ``with`` block."""
+
+    producer = _blocking_factory(Client.producer, BlockingProducer)
+    _reader = _blocking_factory(Client.topic_consumer, BlockingConsumer)
+    _member = _blocking_factory(Client.group_consumer, BlockingGroupConsumer)
+    queue = _blocking_factory(Client.queue, BlockingWorker)
+    list_offsets = waited(Client.list_offsets)
+    send_once = waited(Client.send_once)
+    publish = waited(Client.publish)
+    publish_batch = waited(Client.publish_batch)
+    request = waited(Client.request)
+    reply = waited(Client.reply)
+
+    def __init__(self, client: Client) -> None:
+        self._inner = client
+        self._thread = LoopThread()
+        self.sync = WaitingParts(client, self._thread)
+        """The blocking administration APIs: ``admin``, ``cluster``, ``connections``, ``exchanges``, ``groups``,
+        ``monitoring``, ``queues``, ``plans``, ``policies``, ``transactions`` and ``users``. For example,
+        ``client.sync.admin.create_topic("orders")``
+        waits for its result."""
+        self.admin = eager(client.admin, "admin", self._thread)
+        """The API for coroutines that you pass to `run`. Anywhere else, a call runs at once, raises its error, and
+        returns a finished awaitable, from which `run` gets the result. The same applies to the next five attributes."""
+        self.cluster = eager(client.cluster, "cluster", self._thread)
+        self.connections = eager(client.connections, "connections", self._thread)
+        self.exchanges = eager(client.exchanges, "exchanges", self._thread)
+        self.groups = eager(client.groups, "groups", self._thread)
+        self.queues = eager(client.queues, "queues", self._thread)
+
+    @overload
+    def consumer(
+        self,
+        topic: str,
+        *,
+        start: Start | None = None,
+        partitions: Sequence[int] | None = None,
+        until: Until | None = None,
+        on_trimmed: Literal["error", "earliest"] = "error",
+        isolation: Isolation = Isolation.COMMITTED,
+        max_bytes: int = 1024 * 1024,
+        max_wait_ms: int = 30_000,
+        prefetch_bytes: int = 4 * 1024 * 1024,
+        unavailable_timeout_ms: int = 120_000,
+        rack: str = "",
+    ) -> BlockingConsumer: ...
+
+    @overload
+    def consumer(
+        self, topic: str | Sequence[str], *, group: str, **options: Unpack[_GroupOptions]
+    ) -> BlockingGroupConsumer: ...
+
+    @wraps(Client.topic_consumer, assigned=())
+    def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
+        """Create a standalone consumer or, with `group`, a member of a consumer group. See `Client.consumer`."""
+        return self._reader(topic, **options) if group is None else self.group_consumer(topic, group, **options)
+
+    def group_consumer(
+        self, topics: str | Sequence[str], group: str, **options: Unpack[_GroupOptions]
+    ) -> BlockingGroupConsumer:
+        """Create a member of a consumer group. See `Client.group_consumer`.
+
+        The callbacks may make blocking calls to the consumer and the client, for example to commit.
+        """
+        for name in _CALLBACKS:
+            callback = options.get(name)
+            if callback is not None:
+                options[name] = _wrap_in_own_thread(callback)
+        return self._member(topics, group, **options)
+
+    def transaction(
+        self,
+        id: str,
+        consumer: BlockingGroupConsumer | None = None,
+        *,
+        timeout_ms: int = 60_000,
+        compression: Literal["none", "zstd", "lz4"] = "none",
+    ) -> BlockingTransaction:
+        """Create a transaction for a ``with`` block. See `Client.transaction`."""
+        inner: Any = getattr(consumer, "_inner", consumer)
+        made = self._inner.transaction(id, inner, timeout_ms=timeout_ms, compression=compression)
+        return BlockingTransaction(self._thread, made)
+
+    @property
+    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
+        return self._thread.run
+
+    def run[R](self, work: Coroutine[Any, Any, R]) -> R:
+        """Run a coroutine of the client, and wait for its result."""
+        return self._thread.run(work)
+
+    @property
+    def cluster_id(self) -> str:
+        return self._inner.cluster_id
+
+    def time_ms(self) -> int:
+        """Return the cluster's time in milliseconds since the Unix epoch. See `Client.time_ms`."""
+        return self._inner.time_ms()
+
+    def open(self) -> Self:
+        """Connect without a ``with`` block. Call `close` when you are done."""
+        return self.__enter__()
+
+    def __enter__(self) -> Self:
+        try:
+            self._thread.run(self._inner.__aenter__())
+        except BaseException:
+            self._thread.stop()
+            raise
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        if not self._thread.is_running:
+            return
+        try:
+            self._thread.run(self._inner.__aexit__(*raised))
+        finally:
+            self._thread.stop()
+
+    def close(self) -> None:
+        """Close the client and stop the background thread. See `Client.close`.
+
+        In a child process after fork(), this does nothing, because the connections and the thread belong to the parent.
+        """
+        self.__exit__(None, None, None)
+
+
+def _blocking_connect[**P](method: Callable[P, Client]) -> Callable[P, BlockingClient]:
+    @wraps(method)
+    def call(*args: P.args, **kwargs: P.kwargs) -> BlockingClient:
+        return BlockingClient(method(*args, **kwargs))
+
+    return call
+
+
+connect = _blocking_connect(connect_async)
+"""Create a blocking client for a ``with`` block. It takes the same arguments as `raftmq.connect`."""
