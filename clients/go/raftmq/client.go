@@ -20,6 +20,7 @@ type Client struct {
 	tracing     Tracing
 	callTimeout time.Duration
 	nodes       *nodeSet
+	producers   busyProducers
 	clusterID   atomic.Pointer[string] // of the first response
 	open        context.Context        // ends when the client is closed
 	close       context.CancelFunc
@@ -42,6 +43,7 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 		login:       &login{user: config.User, secret: config.Token, reading: make(chan struct{}, 1)},
 		logger:      cmp.Or(config.Logger, slog.Default()),
 		tracing:     config.Tracing,
+		producers:   busyProducers{producers: map[*Producer]struct{}{}},
 		callTimeout: cmp.Or(config.CallTimeout, 30*time.Second),
 	}
 	if config.Password != nil {
@@ -63,11 +65,14 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	return c, nil
 }
 
-// Close ends all calls and closes the connections. Close producers first, or their buffered records fail.
-func (c *Client) Close() {
+// Close closes the open producers, whose buffered records get ten seconds, and returns their errors. It then ends all
+// calls and closes the connections.
+func (c *Client) Close() error {
+	err := c.producers.closeAll()
 	c.close()
 	c.background.Wait()
 	c.nodes.close()
+	return err
 }
 
 // Ping is for health checks. It returns nil once a node says that it is ready for clients, and otherwise the reasons,

@@ -28,7 +28,7 @@ func testFile(name string) string { return filepath.Join(os.Getenv("RAFTMQ_TEST_
 
 func connect(t *testing.T, config raftmq.Config) *raftmq.Client {
 	client := must(raftmq.Connect(t.Context(), config))
-	t.Cleanup(client.Close)
+	t.Cleanup(func() { client.Close() })
 	return client
 }
 

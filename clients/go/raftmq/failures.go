@@ -1,59 +1,71 @@
 package raftmq
 
-import "cmp"
+import (
+	"fmt"
+	"slices"
+)
 
-// failureLog decides which error a flush returns. A producer cannot tell whose record has failed, so every flush gets
-// the error until it has been reported and a later record has been stored. The producer's mutex guards it.
+// maxDistinctFailures is how many errors a producer keeps apart. Beyond it, a failure is counted with an earlier one
+// of the same reason and outcome, so the memory stays bounded.
+const maxDistinctFailures = 100
+
+// standingFailure is an error, and the number of its records whose results the application has not taken.
+type standingFailure struct {
+	err     *Error
+	records int
+}
+
+// failureLog holds a producer's standing failures, oldest first. The producer's mutex guards it.
 type failureLog struct {
-	count      int   // of the batches that have failed
-	latest     error // of the last of them
-	standing   error // what a flush that begins now must return
-	isReported bool  // a flush has returned the standing error
-	reports    int
+	standing []*standingFailure
 }
 
-// failureMark is the state of a failureLog when a flush began.
-type failureMark struct {
-	count       int
-	standing    error
-	wasReported bool
+// add notes a failed record, and returns the argument for take.
+func (f *failureLog) add(err *Error) *standingFailure {
+	isFull := len(f.standing) >= maxDistinctFailures
+	for _, failure := range slices.Backward(f.standing) {
+		if failure.err == err || isFull && failure.err.Reason == err.Reason && failure.err.Outcome == err.Outcome {
+			failure.records++
+			return failure
+		}
+	}
+	failure := &standingFailure{err: err, records: 1}
+	f.standing = append(f.standing, failure)
+	return failure
 }
 
-func (f *failureLog) noteFailure(err error) {
-	f.count++
-	f.latest = err
-	if f.standing == nil || f.isReported {
-		f.standing, f.isReported = err, false
+// take withdraws one record. It has no effect on the log if the failure has been cleared.
+func (f *failureLog) take(failure *standingFailure) {
+	if failure.records--; failure.records == 0 {
+		f.standing = slices.DeleteFunc(f.standing, func(other *standingFailure) bool { return other == failure })
 	}
 }
 
-// noteSuccess withdraws the standing error, if that was reported before the stored batch was begun. The argument is
-// the value of reports at that time.
-func (f *failureLog) noteSuccess(reports int) {
-	if f.isReported && reports == f.reports {
-		f.standing, f.isReported = nil, false
+func (f *failureLog) clear() []error {
+	var errs []error
+	for _, failure := range f.standing {
+		errs = append(errs, failure.err)
 	}
+	f.standing = nil
+	return errs
 }
 
-func (f *failureLog) mark(onlyUnreported bool) failureMark {
-	if onlyUnreported && f.isReported {
-		return failureMark{count: f.count}
+// report returns the error of a flush, or nil. It has the oldest failure's reason, and the outcome that all share.
+func (f *failureLog) report(topic string) error {
+	if len(f.standing) == 0 {
+		return nil
 	}
-	return failureMark{count: f.count, standing: f.standing, wasReported: f.isReported}
-}
-
-// report returns the error for a flush that began at the mark. An error that was already reported then no longer
-// counts if a later record has been stored meanwhile.
-func (f *failureLog) report(mark failureMark) error {
-	var err error
-	if f.count > mark.count {
-		err = cmp.Or(f.standing, f.latest)
-	} else if mark.standing != nil && (!mark.wasReported || f.standing != nil) {
-		err = mark.standing
+	summary, records := *f.standing[0].err, 0
+	for _, failure := range f.standing {
+		records += failure.records
+		if failure.err.Outcome != summary.Outcome {
+			summary.Outcome = Unknown
+		}
 	}
-	if err != nil && f.standing != nil && !f.isReported {
-		f.isReported = true
-		f.reports++
+	subject := fmt.Sprintf("%d records for the topic %s have", records, topic)
+	if records == 1 {
+		subject = fmt.Sprintf("1 record for the topic %s has", topic)
 	}
-	return err
+	summary.Message = fmt.Sprintf("%s failed; to clear a failure, wait for its Delivery or call ClearFailures; the first error: %s", subject, summary.Message)
+	return &summary
 }

@@ -48,8 +48,8 @@ type Delivery struct {
 	index int
 }
 
-// Wait returns the record's receipt or error. If the context ends first, the record stays in the producer's buffer,
-// so the error has the outcome [Unknown].
+// Wait returns the record's receipt or error. Once it has returned the error, [Producer.Flush] no longer does.
+// If the context ends first, the record stays in the producer's buffer, so the error has the outcome [Unknown].
 func (d *Delivery) Wait(ctx context.Context) (Receipt, error) {
 	select {
 	case <-d.batch.done:
@@ -57,10 +57,15 @@ func (d *Delivery) Wait(ctx context.Context) (Receipt, error) {
 	}
 	select {
 	case <-d.batch.done: // a known result wins over an ended context
-		return d.batch.entries[d.index].receipt, d.batch.entries[d.index].err
 	default:
 		return Receipt{}, contextError(ctx, Unknown)
 	}
+	e := &d.batch.entries[d.index]
+	if e.err == nil {
+		return e.receipt, nil
+	}
+	d.batch.producer.takeFailure(e)
+	return Receipt{}, e.err
 }
 
 // Producer appends records to a topic, and is safe for concurrent use. Records with the same key go to the same
@@ -180,6 +185,10 @@ func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, erro
 		p.buffer.Release(int64(size))
 		return nil, closedError("producer", NotApplied)
 	}
+	if p.batches == 0 && !p.client.producers.add(p) {
+		p.buffer.Release(int64(size))
+		return nil, closedError("client", NotApplied)
+	}
 	partition := p.keyless % p.partitions
 	if record.Key != nil {
 		partition = partitionForKey(record.Key, p.partitions)
@@ -187,12 +196,10 @@ func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, erro
 	return p.senders[partition].add(record, data), nil
 }
 
-// Flush waits until the records enqueued so far are stored or have failed. It returns an error if one of them fails,
-// also if several goroutines flush at once. It returns an earlier error until that has been reported and a later record
-// has been stored. Only a [Delivery] tells which record has failed.
-func (p *Producer) Flush(ctx context.Context) error { return p.flush(ctx, false) }
-
-func (p *Producer) flush(ctx context.Context, onlyUnreported bool) error {
+// Flush waits until the records enqueued so far are stored or have failed. It returns an error while any failure
+// stands, whichever goroutine enqueued the record. A failure stands until [Producer.Send] or [Delivery.Wait] has
+// returned it, or until [Producer.ClearFailures] is called.
+func (p *Producer) Flush(ctx context.Context) error {
 	var awaited []*batch
 	p.mu.Lock()
 	for _, s := range p.senders {
@@ -200,7 +207,6 @@ func (p *Producer) flush(ctx context.Context, onlyUnreported bool) error {
 			awaited = append(awaited, s.newest)
 		}
 	}
-	mark := p.failures.mark(onlyUnreported)
 	p.mu.Unlock()
 	for _, b := range awaited {
 		select {
@@ -211,7 +217,33 @@ func (p *Producer) flush(ctx context.Context, onlyUnreported bool) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.failures.report(mark)
+	return p.failures.report(p.config.Topic)
+}
+
+// ClearFailures returns the standing errors, oldest first, and lets flushes succeed again. Records that failed together
+// share one error. Beyond 100 errors, only those with a new reason or outcome are kept.
+func (p *Producer) ClearFailures() []error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer p.noteIfIdle()
+	return p.failures.clear()
+}
+
+func (p *Producer) takeFailure(e *entry) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if e.standing != nil {
+		p.failures.take(e.standing)
+		e.standing = nil
+		p.noteIfIdle()
+	}
+}
+
+// noteIfIdle tells the client if it has nothing left to deliver or report for this producer. The caller holds the mutex.
+func (p *Producer) noteIfIdle() {
+	if p.batches == 0 && (p.closed || len(p.failures.standing) == 0) {
+		p.client.producers.remove(p)
+	}
 }
 
 // Close rejects further records and flushes the producer. If the context ends first, the remaining records fail. If it
@@ -224,8 +256,9 @@ func (p *Producer) Close(ctx context.Context) error {
 	}
 	p.mu.Lock()
 	p.closed = true
+	p.noteIfIdle()
 	p.mu.Unlock()
 	defer p.goroutines.Wait()
 	defer p.abort()
-	return p.flush(ctx, true)
+	return p.Flush(ctx)
 }

@@ -163,6 +163,7 @@ func TestEveryFlushThatWaitedForAFailedRecordFails(t *testing.T) {
 	log.expect(t, "records have failed")
 	must(pb.NewQueueClient(client).DeleteGroup(t.Context(), &pb.DeleteGroupRequest{Topic: topic, Group: "g"}))
 	for {
+		producer.ClearFailures()
 		delivery := must(producer.Enqueue(t.Context(), record("bill")))
 		flushErr := producer.Flush(t.Context())
 		if _, err := delivery.Wait(t.Context()); err == nil {

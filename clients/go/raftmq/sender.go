@@ -17,11 +17,11 @@ import (
 const maxBatchSpan = time.Second
 
 type batch struct {
+	producer   *Producer
 	entries    []entry
 	size       int
 	firstAt    time.Time
 	lastAt     time.Time
-	reports    int // of the producer's failureLog, when the batch was begun
 	isSealed   bool
 	isFinished bool
 	done       chan struct{} // closed once every entry has its receipt or error
@@ -32,7 +32,8 @@ type entry struct {
 	priority   uint32
 	needsCheck bool // the record has fields whose limits the node must check
 	receipt    Receipt
-	err        error
+	err        *Error
+	standing   *standingFailure // nil once the error is taken; guarded by the producer's mutex
 }
 
 // sender delivers the records of one partition, with one batch in flight. The next batch grows meanwhile, so an idle
@@ -58,7 +59,7 @@ func (s *sender) add(record *Record, data []byte) *Delivery {
 	if b == nil || !s.fits(b, len(data), now) {
 		previous := b
 		s.seal(previous)
-		b = &batch{firstAt: now, reports: p.failures.reports, done: make(chan struct{})}
+		b = &batch{producer: p, firstAt: now, done: make(chan struct{})}
 		s.newest = b
 		p.batches++
 		p.goroutines.Go(func() { s.send(b, previous) })
@@ -101,7 +102,7 @@ func (s *sender) send(b, previous *batch) {
 
 func (s *sender) finish(b *batch) {
 	p := s.producer
-	var firstErr error
+	var firstErr *Error
 	failed := 0
 	for i := range b.entries {
 		b.entries[i].data = nil
@@ -114,12 +115,13 @@ func (s *sender) finish(b *batch) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if firstErr != nil {
-		p.failures.noteFailure(firstErr)
-	} else {
-		p.failures.noteSuccess(b.reports)
+	for i := range b.entries {
+		if e := &b.entries[i]; e.err != nil {
+			e.standing = p.failures.add(e.err)
+		}
 	}
 	p.batches--
+	p.noteIfIdle()
 	p.buffer.Release(int64(b.size + len(b.entries)*recordOverhead))
 	b.isFinished = true
 	close(b.done)

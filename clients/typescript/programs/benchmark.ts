@@ -12,7 +12,7 @@ const { role, topic } = values;
 const count = Number(values.count);
 const client = await connect(optionsFromEnv());
 await (role === "work" || role === "consume" ? read() : produce());
-client.close();
+await client.close();
 
 async function produce(): Promise<void> {
   const value = Buffer.alloc(Number(values.size));

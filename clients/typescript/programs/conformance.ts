@@ -13,7 +13,7 @@ let count = 0;
 if (role === "produce") await produce();
 else if (role === "work") await client.work({ topic: "orders", group: "workers", concurrency: 8, signal }, handle);
 else await client.consume({ topics: ["orders"], group: "readers", sessionTimeoutMs: 6_000, signal }, handle);
-client.close();
+await client.close();
 console.log(`done ${count}`);
 
 async function produce(): Promise<void> {

@@ -1,13 +1,15 @@
 import type { DescService } from "@bufbuild/protobuf";
+import { BusyProducers } from "./busy-producers.js";
 import { Connection, type Stub } from "./connection.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
-import { invalidArgument, RaftmqError } from "./errors.js";
+import { invalidArgument, messageOf, RaftmqError } from "./errors.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
 import { type ConnectOptions, checkOptions } from "./options.js";
-import { type Cancellable, Producer, type ProducerOptions } from "./producer.js";
+import { Producer, type ProducerOptions } from "./producer.js";
 import { type ReaderOptions, read } from "./reader.js";
 import { type BatchHandler, type Handler, type Message, type NewRecord, toWireRecord } from "./record.js";
 import type { Receipt } from "./sender.js";
+import type { Cancellable } from "./signals.js";
 import { loadTls } from "./tls.js";
 import { toBatchHandler, withTraceHeaders } from "./tracing.js";
 import { ackAndPublish, Worker, type WorkerOptions } from "./worker.js";
@@ -35,6 +37,7 @@ export async function connect(options: ConnectOptions): Promise<Client> {
 /** A connection to a cluster, which fails over between its nodes. A failed request rejects with a RaftmqError. */
 export class Client {
   readonly #connection: Connection;
+  readonly #producers = new BusyProducers();
 
   constructor(connection: Connection) {
     this.#connection = connection;
@@ -42,7 +45,7 @@ export class Client {
 
   /** Returns a producer for an existing topic. Close it to deliver its last records. */
   producer(topic: string, options: ProducerOptions = {}): Promise<Producer> {
-    return Producer.open(this.#connection, topic, options);
+    return Producer.open(this.#connection, this.#producers, topic, options);
   }
 
   /**
@@ -138,9 +141,18 @@ export class Client {
     return this.#connection.stub(service) as Stub<Service>;
   }
 
-  /** Ends all calls and closes the connections. Close producers first, or their buffered records fail. */
-  close(): void {
+  /**
+   * Closes the open producers, whose buffered records get ten seconds. It then ends all calls and closes the
+   * connections. It rejects with a producer's error, or with an AggregateError if several have one.
+   */
+  async close(): Promise<void> {
+    const closing = this.#producers.closeAll();
+    // With nothing to deliver, the calls end at once, even for a caller that does not wait.
+    const results = closing.length > 0 ? await Promise.allSettled(closing) : [];
     this.#connection.close();
+    const errors = results.flatMap((result) => (result.status === "rejected" ? [result.reason] : []));
+    if (errors.length > 0)
+      throw errors.length === 1 ? errors[0] : new AggregateError(errors, errors.map(messageOf).join("; "));
   }
 
   #toBatchHandler(handler: Handler): BatchHandler {

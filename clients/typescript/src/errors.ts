@@ -102,6 +102,11 @@ export function cancelled(signal: AbortSignal, outcome: Outcome): RaftmqError {
     : new RaftmqError("CANCELLED", status.CANCELLED, messageOf(cause), { outcome, cause });
 }
 
+/** Ends the wait for a request that goes on. */
+export function throwUnknown(signal: AbortSignal): never {
+  throw cancelled(signal, "UNKNOWN");
+}
+
 /** Returns the error of a request that has run out of time. It quotes the errors of the `earlier` attempts. */
 export function deadlineExceeded(outcome: Outcome, earlier: readonly RaftmqError[]): RaftmqError {
   const message = ["the time is up", ...new Set(earlier.map((error) => error.message))].join("; after ");

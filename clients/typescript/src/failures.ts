@@ -1,52 +1,55 @@
-import type { RaftmqError } from "./errors.js";
-
-/** The state of a FailureLog when a flush began. */
-type Mark = { count: number; standing: RaftmqError | undefined; wasReported: boolean };
+import { RaftmqError } from "./errors.js";
 
 /**
- * Decides which error a flush rejects with. A producer cannot tell whose record has failed, so every flush gets the
- * error until it has been reported and a later record has been stored.
+ * How many errors a producer keeps apart. Beyond it, a failure is counted with an earlier one of the same reason and
+ * outcome, so the memory stays bounded.
  */
+export const MAX_DISTINCT_FAILURES = 100;
+
+/** An error, and the number of its records whose results the application has not taken. */
+export type StandingFailure = { readonly error: RaftmqError; records: number };
+
+/** Holds a producer's standing failures, oldest first. */
 export class FailureLog {
-  /** The number of errors that flushes have reported. */
-  reports = 0;
-  /** The number of batches that have failed. */
-  #count = 0;
-  #latest: RaftmqError | undefined;
-  /** The error of a flush that begins now. */
-  #standing: RaftmqError | undefined;
-  #isReported = false;
+  readonly #standing = new Set<StandingFailure>();
 
-  noteFailure(error: RaftmqError): void {
-    this.#count++;
-    this.#latest = error;
-    if (!this.#standing || this.#isReported) {
-      this.#standing = error;
-      this.#isReported = false;
-    }
+  get isEmpty(): boolean {
+    return this.#standing.size === 0;
   }
 
-  /** Withdraws the standing error if it was reported before the stored batch was begun, when `reports` had that value. */
-  noteSuccess(reports: number): void {
-    if (this.#isReported && reports === this.reports) {
-      this.#standing = undefined;
-      this.#isReported = false;
-    }
+  /** Notes records that have failed together, and returns the argument for `take`. */
+  add(error: RaftmqError, records: number): StandingFailure {
+    const isAlike = ({ error: other }: StandingFailure) =>
+      other.reason === error.reason && other.outcome === error.outcome;
+    const alike = this.#standing.size >= MAX_DISTINCT_FAILURES ? [...this.#standing].findLast(isAlike) : undefined;
+    const failure = alike ?? { error, records: 0 };
+    failure.records += records;
+    this.#standing.add(failure);
+    return failure;
   }
 
-  mark(onlyUnreported: boolean): Mark {
-    const standing = onlyUnreported && this.#isReported ? undefined : this.#standing;
-    return { count: this.#count, standing, wasReported: this.#isReported };
+  /** Withdraws one record. It has no effect on the log if the failure has been cleared. */
+  take(failure: StandingFailure): void {
+    if (--failure.records === 0) this.#standing.delete(failure);
   }
 
-  /** Returns the error of a flush. One that was already reported at the mark lapses if a later record is stored. */
-  report(mark: Mark): RaftmqError | undefined {
-    let error = mark.wasReported && !this.#standing ? undefined : mark.standing;
-    if (this.#count > mark.count) error = this.#standing ?? this.#latest;
-    if (error && this.#standing && !this.#isReported) {
-      this.#isReported = true;
-      this.reports++;
-    }
-    return error;
+  clear(): RaftmqError[] {
+    const errors = Array.from(this.#standing, ({ error }) => error);
+    this.#standing.clear();
+    return errors;
+  }
+
+  /** Returns the error of a flush, if any. It has the oldest failure's reason, and the outcome that all share. */
+  report(topic: string): RaftmqError | undefined {
+    const standing = [...this.#standing];
+    const first = standing[0]?.error;
+    if (!first) return undefined;
+    const count = standing.reduce((sum, { records }) => sum + records, 0);
+    const subject =
+      count === 1 ? `1 record for the topic ${topic} has` : `${count} records for the topic ${topic} have`;
+    const advice = "to clear a failure, await its receipt or call clearFailures";
+    const outcome = standing.every(({ error }) => error.outcome === first.outcome) ? first.outcome : "UNKNOWN";
+    const message = `${subject} failed; ${advice}; the first error: ${first.message}`;
+    return new RaftmqError(first.reason, first.code, message, { ...first, outcome, cause: first });
   }
 }

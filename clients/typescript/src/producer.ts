@@ -1,13 +1,14 @@
 import { setImmediate } from "node:timers/promises";
 import { status } from "@grpc/grpc-js";
+import type { BusyProducers } from "./busy-producers.js";
 import type { Connection, RetryPolicy } from "./connection.js";
-import { cancelled, checkPositive, invalidArgument, RaftmqError } from "./errors.js";
+import { cancelled, checkPositive, invalidArgument, RaftmqError, throwUnknown } from "./errors.js";
 import { FailureLog } from "./failures.js";
 import { Admin } from "./gen/raftmq/v1/admin_pb.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
 import { type Entry, encode, hashSlot, keyOf, type NewRecord, partitionForSlot } from "./record.js";
 import { type Compression, type Delivery, RECORD_OVERHEAD_BYTES, type Receipt, Sender, type Shared } from "./sender.js";
-import { abortable, onAbort, Scope, STOP_TIMEOUT_MS } from "./signals.js";
+import { abortable, type Cancellable, onAbort, Scope, STOP_TIMEOUT_MS } from "./signals.js";
 import { withTraceHeaders } from "./tracing.js";
 
 const MAX_BATCH_BYTES = 1024 * 1024;
@@ -27,14 +28,13 @@ export interface ProducerOptions {
   compression?: Compression;
 }
 
-export type Cancellable = { signal?: AbortSignal };
-
 /**
  * Appends records to a topic. Records with the same key go to the same partition, and are stored in the order of the
  * calls. Retries never store a record twice.
  */
 export class Producer {
   readonly #connection: Connection;
+  readonly #busy: BusyProducers;
   readonly #shared: Shared;
   readonly #bufferBytes: number;
   /** Ends when no further records are accepted. */
@@ -49,8 +49,15 @@ export class Producer {
   /** Whether records wait for the partition count. */
   #isConfirming = false;
 
-  private constructor(connection: Connection, topic: string, producerId: bigint, options: ProducerOptions) {
+  private constructor(
+    connection: Connection,
+    busy: BusyProducers,
+    topic: string,
+    producerId: bigint,
+    options: ProducerOptions,
+  ) {
     this.#connection = connection;
+    this.#busy = busy;
     this.#bufferBytes = options.bufferBytes ?? 32 * 1024 * 1024;
     this.#shared = {
       broker: connection.stub(Broker),
@@ -67,17 +74,26 @@ export class Producer {
       keyless: Math.floor(Math.random() * 2 ** 16),
       describeTopic: () => this.#describeTopic(),
       onFinished: (bytes) => this.#onFinished(bytes),
+      takeFailure: (failure) => {
+        this.#shared.failures.take(failure);
+        this.#noteIfIdle();
+      },
     };
   }
 
-  static async open(connection: Connection, topic: string, options: ProducerOptions): Promise<Producer> {
+  static async open(
+    connection: Connection,
+    busy: BusyProducers,
+    topic: string,
+    options: ProducerOptions,
+  ): Promise<Producer> {
     checkPositive({ bufferBytes: options.bufferBytes, deliveryTimeoutMs: options.deliveryTimeoutMs });
     const { compression } = options;
     if (compression && !(["zstd", "lz4"].includes(compression.codec) && typeof compression.compress === "function")) {
       throw invalidArgument("compression", 'needs the codec "zstd" or "lz4", and a function that compresses');
     }
     const { producerId } = await connection.stub(Broker).initProducer({}, { idempotent: true });
-    const producer = new Producer(connection, topic, producerId, options);
+    const producer = new Producer(connection, busy, topic, producerId, options);
     await producer.#describeTopic();
     return producer;
   }
@@ -88,7 +104,7 @@ export class Producer {
    */
   async send(record: NewRecord, { signal }: Cancellable = {}): Promise<Receipt> {
     const delivery = await this.enqueue(record, { signal });
-    return abortable(delivery.receipt(), signal, throwUnknown);
+    return delivery.receipt({ signal });
   }
 
   /**
@@ -97,6 +113,7 @@ export class Producer {
    */
   async enqueue(record: NewRecord, { signal }: Cancellable = {}): Promise<Delivery> {
     if (this.#accepting.signal.aborted) throw cancelled(this.#accepting.signal, "NOT_APPLIED");
+    if (this.#busy.closing.aborted) throw cancelled(this.#busy.closing, "NOT_APPLIED");
     if (signal?.aborted) throw cancelled(signal, "NOT_APPLIED");
     const key = keyOf(record);
     const slot = key && hashSlot(key);
@@ -106,6 +123,7 @@ export class Producer {
       const message = `the record needs ${size} bytes, but bufferBytes is ${this.#bufferBytes}`;
       throw new RaftmqError("MESSAGE_TOO_LARGE", status.RESOURCE_EXHAUSTED, message);
     }
+    if (this.#buffered === 0) this.#busy.add(this);
     this.#confirmPartitions();
     const add = () => this.#add(entry, size, slot);
     const delivery = (this.#waiting.size === 0 && add()) || (await this.#wait(add, signal));
@@ -117,12 +135,27 @@ export class Producer {
   }
 
   /**
-   * Waits until the records of all earlier calls are stored or have failed. It rejects if one of them fails, also if
-   * several flushes run at once. It rejects with an earlier error until that has been reported and a later record has
-   * been stored. Only a receipt tells which record has failed.
+   * Waits until the records of all earlier calls are stored or have failed. It rejects while any failure stands,
+   * whichever caller enqueued the record. A failure stands until `send` or `Delivery.receipt` has rejected with it, or
+   * until `clearFailures` is called.
    */
-  flush({ signal }: Cancellable = {}): Promise<void> {
-    return this.#flush(signal, false);
+  async flush({ signal }: Cancellable = {}): Promise<void> {
+    const newest = () => this.#senders.map((sender) => sender.finished);
+    const batches = this.#waiting.size === 0 ? Promise.resolve(newest()) : this.#wait(newest, undefined);
+    const finished = batches.then((all) => Promise.all(all));
+    await abortable(finished, signal, throwUnknown);
+    const failure = this.#shared.failures.report(this.#shared.topic);
+    if (failure) throw failure;
+  }
+
+  /**
+   * Returns the standing errors, oldest first, and lets flushes succeed again. Records that failed together share one
+   * error. Beyond 100 errors, only those with a new reason or outcome are kept.
+   */
+  clearFailures(): RaftmqError[] {
+    const errors = this.#shared.failures.clear();
+    this.#noteIfIdle();
+    return errors;
   }
 
   /**
@@ -132,21 +165,11 @@ export class Producer {
   async close({ signal }: Cancellable = {}): Promise<void> {
     this.#accepting.abort(new Error("the producer is closed"));
     try {
-      await this.#flush(signal?.aborted ? AbortSignal.timeout(2 * STOP_TIMEOUT_MS) : signal, true);
+      await this.flush({ signal: signal?.aborted ? AbortSignal.timeout(2 * STOP_TIMEOUT_MS) : signal });
     } finally {
       this.#shared.running.abort(this.#accepting.signal.reason);
+      this.#busy.delete(this);
     }
-  }
-
-  async #flush(signal: AbortSignal | undefined, onlyUnreported: boolean): Promise<void> {
-    const { failures } = this.#shared;
-    const mark = failures.mark(onlyUnreported);
-    const newest = () => this.#senders.map((sender) => sender.finished);
-    const batches = this.#waiting.size === 0 ? Promise.resolve(newest()) : this.#wait(newest, undefined);
-    const finished = batches.then((all) => Promise.all(all));
-    await abortable(finished, signal, throwUnknown);
-    const failure = failures.report(mark);
-    if (failure) throw failure;
   }
 
   #add(entry: Entry, size: number, slot: number | undefined): Delivery | undefined {
@@ -188,6 +211,12 @@ export class Producer {
       if (!waiter()) break;
       this.#waiting.delete(waiter);
     }
+    this.#noteIfIdle();
+  }
+
+  /** Tells the client if it has nothing left to deliver or report for this producer. */
+  #noteIfIdle(): void {
+    if (this.#buffered === 0 && this.#waiting.size === 0 && this.#shared.failures.isEmpty) this.#busy.delete(this);
   }
 
   #onFinished(bytes: number): void {
@@ -225,8 +254,4 @@ export class Producer {
     shared.batchBytes = Math.min(topic?.maxBatchBytes ?? 0, MAX_BATCH_BYTES) - BATCH_HEADER_BYTES;
     while (this.#senders.length < shared.partitions) this.#senders.push(new Sender(shared, this.#senders.length));
   }
-}
-
-function throwUnknown(signal: AbortSignal): never {
-  throw cancelled(signal, "UNKNOWN");
 }

@@ -1,13 +1,13 @@
 import { setImmediate } from "node:timers/promises";
 import { status } from "@grpc/grpc-js";
 import type { RetryPolicy, Stub } from "./connection.js";
-import { deadlineExceeded, invalidArgument, messageOf, type Outcome, RaftmqError } from "./errors.js";
-import type { FailureLog } from "./failures.js";
+import { deadlineExceeded, invalidArgument, messageOf, type Outcome, RaftmqError, throwUnknown } from "./errors.js";
+import type { FailureLog, StandingFailure } from "./failures.js";
 import type { Broker, ProduceResponse } from "./gen/raftmq/v1/broker_pb.js";
 import { Codec } from "./gen/raftmq/v1/types_pb.js";
 import type { Warn } from "./log.js";
 import { type Entry, encodeProduceRequest } from "./record.js";
-import type { Scope } from "./signals.js";
+import { abortable, type Cancellable, type Scope } from "./signals.js";
 
 /** The memory that a buffered record takes besides its encoding. */
 export const RECORD_OVERHEAD_BYTES = 200;
@@ -27,7 +27,13 @@ export type Compression = { codec: "zstd" | "lz4"; compress(data: Buffer): Uint8
 export type Receipt = { partition: number; offset: bigint };
 
 /** The future result of `Producer.enqueue`. Its promise is made on demand, so it leaves no rejection unhandled. */
-export type Delivery = { receipt(): Promise<Receipt> };
+export interface Delivery {
+  /**
+   * Waits for the record's acknowledgement. Once it has rejected with the record's error, `Producer.flush` no longer
+   * does. Aborting the signal does not withdraw the record, so the error then has the outcome UNKNOWN.
+   */
+  receipt(options?: Cancellable): Promise<Receipt>;
+}
 
 /** What the senders of a producer share. */
 export interface Shared {
@@ -49,18 +55,17 @@ export interface Shared {
   /** Updates `partitions` and `batchBytes`. */
   describeTopic(): Promise<void>;
   onFinished(bytes: number): void;
+  takeFailure(failure: StandingFailure): void;
 }
 
 /** The result of `count` consecutive records of a batch. */
-type Part = { count: number; baseOffset: bigint; error?: RaftmqError };
+type Part = { count: number; baseOffset: bigint; error?: RaftmqError; standing?: StandingFailure };
 type Batch = {
   entries: Entry[];
   size: number;
   /** When the batch stops taking records. */
   openUntil: number;
   deadline: number;
-  /** `FailureLog.reports` when the batch was begun. */
-  reports: number;
   next?: Batch;
   early?: Early;
 };
@@ -96,13 +101,13 @@ export class Sender {
   }
 
   add(entry: Entry): Delivery {
-    const { batchBytes, deliveryTimeoutMs, failures } = this.#shared;
+    const { batchBytes, deliveryTimeoutMs } = this.#shared;
     const now = performance.now();
     let batch = this.#open;
     const isFull = batch && (batch.size + entry.data.length > batchBytes || batch.entries.length === MAX_BATCH_RECORDS);
     if (!batch || isFull || now > batch.openUntil) {
       const openUntil = now + Math.min(MAX_BATCH_SPAN_MS, deliveryTimeoutMs / 10);
-      const next = { entries: [], size: 0, openUntil, deadline: 0, reports: failures.reports };
+      const next = { entries: [], size: 0, openUntil, deadline: 0 };
       if (batch) batch.next = next;
       this.#seal();
       batch = this.#open = next;
@@ -110,7 +115,7 @@ export class Sender {
     }
     batch.size += entry.data.length;
     batch.deadline = now + deliveryTimeoutMs;
-    return { receipt: receiptOf.bind(undefined, this.finished, this.#partition, batch.entries.push(entry) - 1) };
+    return newDelivery(this.#shared, this.finished, this.#partition, batch.entries.push(entry) - 1);
   }
 
   #seal(): void {
@@ -131,10 +136,8 @@ export class Sender {
     this.#isFast = !error && parts.length === 1 && performance.now() - began < FAST_MS;
     if (error) {
       const count = parts.reduce((sum, part) => sum + (part.error ? part.count : 0), 0);
-      this.#shared.failures.noteFailure(error);
+      for (const part of parts) part.standing = part.error && this.#shared.failures.add(part.error, part.count);
       this.#shared.warn("records have failed", { partition: this.#partition, count, error });
-    } else {
-      this.#shared.failures.noteSuccess(batch.reports);
     }
     this.#shared.onFinished(batch.size + batch.entries.length * RECORD_OVERHEAD_BYTES);
     return parts;
@@ -276,12 +279,21 @@ function smallerLimit(count: number, { metadata }: RaftmqError): number {
   return metadata.measure === "records" && !Number.isNaN(free) ? Math.max(1, Math.min(count - 1, free)) : count >> 1;
 }
 
-async function receiptOf(batch: Promise<Part[]>, partition: number, index: number): Promise<Receipt> {
-  let start = 0;
-  for (const { count, baseOffset, error } of await batch) {
-    if (index < start + count && error) throw error;
-    if (index < start + count) return { partition, offset: baseOffset + BigInt(index - start) };
-    start += count;
-  }
-  throw new Error("the parts of a batch must cover all of its records");
+function newDelivery(shared: Shared, parts: Promise<Part[]>, partition: number, index: number): Delivery {
+  let isTaken = false;
+  return {
+    async receipt({ signal } = {}) {
+      let start = 0;
+      for (const { count, baseOffset, error, standing } of await abortable(parts, signal, throwUnknown)) {
+        if (index < start + count) {
+          if (!standing) return { partition, offset: baseOffset + BigInt(index - start) };
+          if (!isTaken) shared.takeFailure(standing);
+          isTaken = true;
+          throw error;
+        }
+        start += count;
+      }
+      throw new Error("the parts of a batch must cover all of its records");
+    },
+  };
 }

@@ -6,6 +6,8 @@ import { setMaxListeners } from "node:events";
  */
 export const STOP_TIMEOUT_MS = 5_000;
 
+export type Cancellable = { signal?: AbortSignal };
+
 /** An AbortController that follows other signals until it ends. Unlike AbortSignal.any, it leaves nothing in them. */
 export class Scope extends AbortController {
   constructor(...parents: (AbortSignal | undefined)[]) {

@@ -25,7 +25,7 @@ describe("a producer", { ...needsCluster, concurrency: true }, () => {
     await assert.rejects(producer.flush());
     assert.match(log.lines.join(), /records have failed/);
     await client.stub(Queue).deleteGroup({ topic, group: "g" });
-    while (!(await bill()));
+    while (!(await bill())) producer.clearFailures();
   });
 
   test("splits a batch that exceeds the free depth of a queue", async (t) => {

@@ -103,6 +103,6 @@ test("closing the client cancels a long poll", needsCluster, async (t) => {
   const request = { topic: await fill(client, "a"), partition: 0, offset: 1n, maxWait: { seconds: 60n } };
   const poll = client.stub(Broker).fetch(request);
   await whoAmI(client);
-  client.close();
+  void client.close();
   await assert.rejects(poll, { reason: "CANCELLED" });
 });

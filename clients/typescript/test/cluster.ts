@@ -17,7 +17,7 @@ export function testFile(name: string): string {
 
 export async function open(t: TestContext, options: Partial<ConnectOptions> = {}): Promise<Client> {
   const client = await connect({ ...optionsFromEnv(), ...options });
-  t.after(() => client.close());
+  t.after(() => client.close().catch(() => {})); // many tests leave failed records
   return client;
 }
 

@@ -56,7 +56,7 @@ test("a producer fails only the records that the topic rejects", needsCluster, a
   const results = await Promise.allSettled(records.map((record) => producer.send(record)));
   const summary = results.map((result) => (result.status === "fulfilled" ? result.value.offset : result.reason.reason));
   assert.deepEqual(summary, [0n, "INVALID_ARGUMENT", 1n, "MESSAGE_TOO_LARGE", 2n]);
-  await assert.rejects(producer.flush(), { reason: "INVALID_ARGUMENT", outcome: "NOT_APPLIED" });
+  await producer.flush(); // the sends have taken their errors
   assert.deepEqual(await stored(client, topic), ["a", "b", "c"]);
 });
 

@@ -26,4 +26,4 @@ for (const { topic, error } of results) {
   if (error) throw errorFromProto(error); // the call succeeds even if a topic rejects the record
   console.log(`published to ${topic}`);
 }
-client.close();
+await client.close();

@@ -9,4 +9,4 @@ const client = await connect(optionsFromEnv());
 await client.consume({ topics: ["orders"], group: "billing", signal: stop.signal }, async (order) => {
   console.log(`billed ${order.value}`);
 });
-client.close();
+await client.close();

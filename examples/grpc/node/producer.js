@@ -11,4 +11,4 @@ try {
   console.error(`${error.message}; safe to send again: ${error.outcome === "NOT_APPLIED"}`);
   process.exitCode = 1;
 }
-client.close();
+await client.close();

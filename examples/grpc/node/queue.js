@@ -10,4 +10,4 @@ await client.work({ topic: "orders", group: "packing", concurrency: 8, signal: s
   if (!order.value?.length) throw new DeadLetter("the order is empty");
   console.log(`packed ${order.value}`);
 });
-client.close();
+await client.close();

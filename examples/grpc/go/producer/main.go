@@ -23,10 +23,12 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer producer.Close(ctx)
 	receipt, err := producer.Send(ctx, &raftmq.Record{Key: []byte("customer-7"), Value: []byte("a book")})
 	if failure, ok := errors.AsType[*raftmq.Error](err); ok {
 		log.Fatalf("%s; safe to send again: %t", failure, failure.Outcome == raftmq.NotApplied)
 	}
 	fmt.Println("stored at offset", receipt.Offset)
+	if err := producer.Close(ctx); err != nil {
+		log.Fatal(err)
+	}
 }

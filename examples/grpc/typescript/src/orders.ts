@@ -40,7 +40,7 @@ if (role === "shop") {
   if (stored.size !== sent.size) throw new Error(`${sent.size} orders were sent, but ${stored.size} are stored`);
   console.log(`${sent.size} orders, each stored once, packed and billed`);
 }
-client.close();
+await client.close();
 
 /** Appends a line to a file, which stands in for a database. */
 function note(name: string, line: string): void {
