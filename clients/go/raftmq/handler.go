@@ -42,12 +42,17 @@ type panicError struct {
 
 func (e *panicError) Error() string { return fmt.Sprintf("panic: %v", e.value) }
 
-// callRecovering calls a handler, and returns its panic as an error.
-func callRecovering(ctx context.Context, handle BatchHandler, messages []*Message) (err error) {
+var errGoexit = errors.New("the handler called runtime.Goexit")
+
+// callRecovering calls a handler, and passes its result to finish. That is an error if the handler panics, or if it
+// ends its goroutine with [runtime.Goexit], in which case callRecovering does not return.
+func callRecovering(ctx context.Context, handle BatchHandler, messages []*Message, finish func(error)) {
+	err := errGoexit
 	defer func() {
 		if value := recover(); value != nil {
 			err = &panicError{value: value, stack: debug.Stack()}
 		}
+		finish(err)
 	}()
-	return handle(ctx, messages)
+	err = handle(ctx, messages)
 }

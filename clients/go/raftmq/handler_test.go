@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"runtime/pprof"
 	"slices"
 	"strings"
@@ -87,6 +88,51 @@ func TestConsumeResumesAtTheRecordWhoseHandlerFailed(t *testing.T) {
 	if !slices.Equal(seen, []string{"a", "b", "b", "c"}) {
 		t.Errorf("got %q", seen)
 	}
+}
+
+func TestConsumeBatchesRepeatsButNeverSkipsAfterAStopOrAPanic(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a", "b", "c", "d", "e")
+	var firsts []string
+	for _, panics := range []bool{false, true, false, false} {
+		func() {
+			defer func() { _ = recover() }()
+			ctx, stop := context.WithCancel(t.Context())
+			defer stop()
+			config := raftmq.ConsumerConfig{Topics: []string{topic}, Group: topic, BatchSize: 2}
+			_ = client.ConsumeBatches(ctx, config, func(_ context.Context, messages []*raftmq.Message) error {
+				if firsts = append(firsts, string(messages[0].Value)); panics {
+					panic("the database is down")
+				}
+				stop()
+				return nil
+			})
+		}()
+	}
+	if !slices.Equal(firsts, []string{"a", "c", "c", "e"}) {
+		t.Errorf("the batches began with %q", firsts)
+	}
+}
+
+func TestHandlerThatEndsItsGoroutineHasFailed(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a", "b")
+	err := client.Read(t.Context(), raftmq.ReaderConfig{Topic: topic, StopAtEnd: true}, func(context.Context, *raftmq.Message) error {
+		runtime.Goexit()
+		return nil
+	})
+	if err == nil {
+		t.Fatal("Read succeeded, although it handled no record")
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	must(0, client.Work(ctx, raftmq.WorkerConfig{Topic: topic, Group: "g"}, func(_ context.Context, message *raftmq.Message) error {
+		if message.Attempt == 1 {
+			runtime.Goexit()
+		}
+		stop()
+		return nil
+	}))
 }
 
 func TestConsumeEndsTheHandlersContextWhenTheClientIsClosed(t *testing.T) {

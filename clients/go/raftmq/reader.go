@@ -1,6 +1,7 @@
 package raftmq
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
@@ -37,21 +38,25 @@ func (c *Client) Read(ctx context.Context, config ReaderConfig, handle Handler) 
 	if err != nil {
 		return err
 	}
-	r := &reader{client: c, config: config, handle: c.tracing.batchHandler(handle)}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	r := &reader{client: c, config: config, handle: c.tracing.batchHandler(handle), stop: stop}
 	readers, ctx := errgroup.WithContext(ctx)
 	for _, partition := range partitions {
 		readers.Go(func() error { return r.read(ctx, partition) })
 	}
-	return readers.Wait()
+	err = readers.Wait()
+	return cmp.Or(r.failure, err)
 }
 
 type reader struct {
 	client *Client
 	config ReaderConfig
 	handle BatchHandler
+	stop   context.CancelFunc
 
-	mu        sync.Mutex // held while the handler runs
-	hasFailed bool
+	mu      sync.Mutex // held while the handler runs
+	failure error      // of the handler
 }
 
 func (r *reader) read(ctx context.Context, bounds *pb.PartitionOffsets) error {
@@ -92,10 +97,13 @@ func (r *reader) read(ctx context.Context, bounds *pb.PartitionOffsets) error {
 func (r *reader) pass(ctx context.Context, message *Message) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.hasFailed || ctx.Err() != nil {
+	if ctx.Err() != nil {
 		return nil
 	}
-	err := callRecovering(context.WithoutCancel(ctx), r.handle, []*Message{message})
-	r.hasFailed = err != nil
-	return err
+	callRecovering(context.WithoutCancel(ctx), r.handle, []*Message{message}, func(err error) {
+		if r.failure = err; err != nil {
+			r.stop()
+		}
+	})
+	return r.failure
 }

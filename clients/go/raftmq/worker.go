@@ -190,12 +190,17 @@ func (w *worker) handleAll(running context.Context) {
 			continue
 		}
 		began := time.Now()
-		err := callRecovering(leased, w.handle, append([]*Message(nil), batch...)) // the handler may change its slice
-		elapsed = max(time.Since(began), time.Microsecond)
-		if err != nil {
-			w.logFailure(batch, err)
-		}
-		w.settleAll(batch, settlementFor(err, running.Err() != nil || leased.Err() != nil))
+		own := append([]*Message(nil), batch...) // the handler may change its slice
+		callRecovering(leased, w.handle, own, func(err error) {
+			elapsed = max(time.Since(began), time.Microsecond)
+			if err != nil {
+				w.logFailure(batch, err)
+			}
+			w.settleAll(batch, settlementFor(err, running.Err() != nil || leased.Err() != nil))
+			if err == errGoexit {
+				w.handlers.Go(func() { w.handleAll(running) }) // takes this goroutine's place
+			}
+		})
 	}
 }
 

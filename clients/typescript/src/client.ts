@@ -4,6 +4,7 @@ import { Connection, type Stub } from "./connection.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
 import { invalidArgument, messageOf, RaftmqError } from "./errors.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
+import { checkedHandler } from "./handler.js";
 import { type ConnectOptions, checkOptions } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { type ReaderOptions, read } from "./reader.js";
@@ -76,7 +77,7 @@ export class Client {
    * rejects with an error that no retry can fix, such as PERMISSION_DENIED.
    */
   async work(options: WorkerOptions, handler: Handler): Promise<void> {
-    await this.workBatches({ ...options, batchSize: 1 }, this.#toBatchHandler(handler));
+    await new Worker(this.#connection, { ...options, batchSize: 1 }, this.#toBatchHandler(handler)).run();
   }
 
   /**
@@ -85,7 +86,7 @@ export class Client {
    * it only for a batch of one.
    */
   async workBatches(options: WorkerOptions, handler: BatchHandler): Promise<void> {
-    await new Worker(this.#connection, options, checked(handler)).run();
+    await new Worker(this.#connection, options, checkedHandler(handler)).run();
   }
 
   /**
@@ -106,7 +107,7 @@ export class Client {
    * starts with the record that failed.
    */
   async consume(options: ConsumerOptions, handler: Handler): Promise<void> {
-    await this.consumeBatches({ ...options, batchSize: 1 }, this.#toBatchHandler(handler));
+    await new Consumer(this.#connection, { ...options, batchSize: 1 }, this.#toBatchHandler(handler)).run();
   }
 
   /**
@@ -114,7 +115,7 @@ export class Client {
    * After an error, the next member starts with the batch's first record.
    */
   async consumeBatches(options: ConsumerOptions, handler: BatchHandler): Promise<void> {
-    await new Consumer(this.#connection, options, checked(handler)).run();
+    await new Consumer(this.#connection, options, checkedHandler(handler)).run();
   }
 
   /**
@@ -156,11 +157,6 @@ export class Client {
   }
 
   #toBatchHandler(handler: Handler): BatchHandler {
-    return toBatchHandler(this.#connection.tracing, checked(handler));
+    return toBatchHandler(this.#connection.tracing, checkedHandler(handler));
   }
-}
-
-function checked<Given>(handler: Given): Given {
-  if (typeof handler !== "function") throw invalidArgument("handler", "must be a function");
-  return handler;
 }

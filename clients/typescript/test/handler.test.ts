@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { Groups } from "../src/gen/raftmq/v1/groups_pb.js";
 import { Queue } from "../src/gen/raftmq/v1/queue_pb.js";
 import { DeadLetter } from "../src/index.js";
-import { fill, needsCluster, open, testFile } from "./cluster.js";
+import { fill, logRecorder, needsCluster, open, testFile } from "./cluster.js";
 
 test("work retries, parks, and finishes its handler at shutdown", needsCluster, async (t) => {
   const client = await open(t);
@@ -50,6 +50,36 @@ test("consume resumes at the record whose handler failed", needsCluster, async (
     await assert.rejects(consuming, failure);
   }
   assert.deepEqual(seen, ["a", "b", "b", "c"]);
+});
+
+test("consumeBatches repeats but never skips after a stop or an error", needsCluster, async (t) => {
+  const client = await open(t, logRecorder());
+  const [topic, firsts] = [await fill(client, "a", "b", "c", "d", "e"), [] as string[]];
+  for (const fails of [false, true, false, false]) {
+    const stop = new AbortController();
+    const options = { topics: [topic], group: topic, batchSize: 2, signal: stop.signal };
+    const consuming = client.consumeBatches(options, (messages) => {
+      firsts.push(`${messages.splice(0)[0]?.value}`);
+      stop.abort();
+      if (fails) throw new Error("the database is down");
+    });
+    await (fails ? assert.rejects(consuming) : consuming);
+  }
+  assert.deepEqual(firsts, ["a", "c", "c", "e"]);
+});
+
+test("a generator, whose body never runs, does not count as a handler that has returned", needsCluster, async (t) => {
+  const client = await open(t, logRecorder());
+  const [topic, stop] = [await fill(client, "a"), new AbortController()];
+  async function* generator() {}
+  const wrapped = async () => {
+    stop.abort();
+    return generator();
+  };
+  const options = { topic, topics: [topic], group: topic, signal: stop.signal };
+  await assert.rejects(client.consume(options, wrapped), { field: "handler" });
+  await assert.rejects(client.work(options, generator), { field: "handler" });
+  await assert.rejects(client.workBatches(options, generator), { field: "handler" });
 });
 
 test("consume aborts the handler's signal when the client is closed", needsCluster, async (t) => {
