@@ -123,6 +123,17 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
     return [record.key if record.HasField("key") else None for record in records]
 
 
+def decode_kafka_timestamps_ms(record_set: types_pb2.RecordSet, raw: bytes, append_time_ms: int) -> Iterable[int]:
+    """Return the ``kafka_batch.timestamp_of`` of each record in `record_set`, whose serialised form is `raw`."""
+    joined = _parse_as_columns(record_set, raw)
+    records = record_set.records
+    if len(joined.timestamp_ms) == len(records):
+        return joined.timestamp_ms[:]
+    if not (joined.timestamp_ms or joined.kafka_timestamp_ms or joined.source_append_time_ms):
+        return repeat(append_time_ms, len(records))
+    return (kafka_batch.timestamp_of(record, append_time_ms) for record in records)
+
+
 def decode_offset_deltas(record_set: types_pb2.RecordSet, raw: bytes) -> list[int]:
     """Return the explicit offset deltas in `record_set`, skipping records without one. `raw` is its serialised form."""
     return _parse_as_columns(record_set, raw).offset_delta[:]

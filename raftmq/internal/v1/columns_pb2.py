@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n raftmq/internal/v1/columns.proto\x12\x12raftmq.internal.v1\"=\n\rRecordColumns\x12,\n\x07records\x18\x01 \x01(\x0b\x32\x1b.raftmq.internal.v1.Columns\"\xfc\x01\n\x07\x43olumns\x12\x0b\n\x03key\x18\x01 \x03(\x0c\x12\r\n\x05value\x18\x02 \x03(\x0c\x12\x32\n\x07headers\x18\x03 \x01(\x0b\x32!.raftmq.internal.v1.HeaderColumns\x12\x18\n\x0ctimestamp_ms\x18\x04 \x03(\x03\x42\x02\x10\x00\x12\x18\n\x0coffset_delta\x18\x05 \x03(\rB\x02\x10\x00\x12\x19\n\rdeliver_at_ms\x18\x06 \x03(\x03\x42\x02\x10\x00\x12\x19\n\rexpires_at_ms\x18\x07 \x03(\x03\x42\x02\x10\x00\x12\x14\n\x08priority\x18\x08 \x03(\rB\x02\x10\x00\x12!\n\x15source_append_time_ms\x18Z \x03(\x03\x42\x02\x10\x00\",\n\rHeaderColumns\x12\x0c\n\x04name\x18\x01 \x03(\t\x12\r\n\x05value\x18\x02 \x03(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n raftmq/internal/v1/columns.proto\x12\x12raftmq.internal.v1\"=\n\rRecordColumns\x12,\n\x07records\x18\x01 \x01(\x0b\x32\x1b.raftmq.internal.v1.Columns\"\x9c\x02\n\x07\x43olumns\x12\x0b\n\x03key\x18\x01 \x03(\x0c\x12\r\n\x05value\x18\x02 \x03(\x0c\x12\x32\n\x07headers\x18\x03 \x01(\x0b\x32!.raftmq.internal.v1.HeaderColumns\x12\x18\n\x0ctimestamp_ms\x18\x04 \x03(\x03\x42\x02\x10\x00\x12\x18\n\x0coffset_delta\x18\x05 \x03(\rB\x02\x10\x00\x12\x19\n\rdeliver_at_ms\x18\x06 \x03(\x03\x42\x02\x10\x00\x12\x19\n\rexpires_at_ms\x18\x07 \x03(\x03\x42\x02\x10\x00\x12\x14\n\x08priority\x18\x08 \x03(\rB\x02\x10\x00\x12\x1e\n\x12kafka_timestamp_ms\x18\x0f \x03(\x11\x42\x02\x10\x00\x12!\n\x15source_append_time_ms\x18Z \x03(\x03\x42\x02\x10\x00\",\n\rHeaderColumns\x12\x0c\n\x04name\x18\x01 \x03(\t\x12\r\n\x05value\x18\x02 \x03(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,12 +41,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COLUMNS'].fields_by_name['expires_at_ms']._serialized_options = b'\020\000'
   _globals['_COLUMNS'].fields_by_name['priority']._loaded_options = None
   _globals['_COLUMNS'].fields_by_name['priority']._serialized_options = b'\020\000'
+  _globals['_COLUMNS'].fields_by_name['kafka_timestamp_ms']._loaded_options = None
+  _globals['_COLUMNS'].fields_by_name['kafka_timestamp_ms']._serialized_options = b'\020\000'
   _globals['_COLUMNS'].fields_by_name['source_append_time_ms']._loaded_options = None
   _globals['_COLUMNS'].fields_by_name['source_append_time_ms']._serialized_options = b'\020\000'
   _globals['_RECORDCOLUMNS']._serialized_start=56
   _globals['_RECORDCOLUMNS']._serialized_end=117
   _globals['_COLUMNS']._serialized_start=120
-  _globals['_COLUMNS']._serialized_end=372
-  _globals['_HEADERCOLUMNS']._serialized_start=374
-  _globals['_HEADERCOLUMNS']._serialized_end=418
+  _globals['_COLUMNS']._serialized_end=404
+  _globals['_HEADERCOLUMNS']._serialized_start=406
+  _globals['_HEADERCOLUMNS']._serialized_end=450
 # @@protoc_insertion_point(module_scope)

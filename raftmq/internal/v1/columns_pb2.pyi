@@ -56,6 +56,7 @@ class Columns(_message.Message):
     DELIVER_AT_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
+    KAFKA_TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     SOURCE_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def key(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
@@ -74,6 +75,8 @@ class Columns(_message.Message):
     @_builtins.property
     def priority(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
+    def kafka_timestamp_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
     def source_append_time_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
@@ -86,11 +89,12 @@ class Columns(_message.Message):
         deliver_at_ms: _abc.Iterable[_builtins.int] | None = ...,
         expires_at_ms: _abc.Iterable[_builtins.int] | None = ...,
         priority: _abc.Iterable[_builtins.int] | None = ...,
+        kafka_timestamp_ms: _abc.Iterable[_builtins.int] | None = ...,
         source_append_time_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "source_append_time_ms", b"source_append_time_ms", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "kafka_timestamp_ms", b"kafka_timestamp_ms", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "source_append_time_ms", b"source_append_time_ms", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

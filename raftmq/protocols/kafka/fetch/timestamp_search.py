@@ -13,14 +13,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.core.records.batch_pieces import decode_pieces
+from raftmq.core.records.column_decoder import decode_kafka_timestamps_ms
+from raftmq.core.records.kafka_compression import is_too_large
 from raftmq.core.records.mirrored_batch import record_offsets
+from raftmq.errors import CorruptBatch
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.v1 import types_pb2
 
@@ -28,6 +31,7 @@ AT_ONCE_BYTES = 1024 * 1024
 PARTITIONS_MAX = 10_000
 SPANS_MAX = 1_024
 """Maximum number of spans in the index of one partition."""
+_ANY_MS = -(2**63)
 
 Read = Callable[[Offset, int], Awaitable[Sequence[BatchRow]]]
 """A function from (offset, bytes) to the batches from that offset on, or from the next record if it was removed. It
@@ -233,30 +237,38 @@ def _max_timestamp_ms(batch: BatchRow, by_log: bool = False) -> int:
     header = types_pb2.BatchHeader.FromString(batch.header)
     if header.last_timestamp_ms and (header.codec == types_pb2.CODEC_KAFKA or header.count == 1):
         return header.last_timestamp_ms  # Kafka's header has the highest timestamp, and raftmq's has the last
-    return max((time_ms for _, time_ms in _offsets_and_timestamps(batch, Offset(0))), default=kafka_batch.NO_TIMESTAMP)
+    return max(map(itemgetter(1), _offsets_and_timestamps(batch, Offset(0))), default=kafka_batch.NO_TIMESTAMP)
 
 
 def _first_match_in_batch(batch: BatchRow, start: Offset, at_ms: int, by_log: bool) -> tuple[Offset, int] | None:
     if by_log:
         first = next(_offsets_and_timestamps(batch, start), None) if batch.span else (max(batch.base_offset, start), 0)
         return None if first is None else (first[0], batch.wall_ms)
-    return next(
-        (offset_and_time for offset_and_time in _offsets_and_timestamps(batch, start) if offset_and_time[1] >= at_ms),
-        None,
-    )
+    return next(_offsets_and_timestamps(batch, start, at_ms), None)
 
 
-def _offsets_and_timestamps(batch: BatchRow, start: Offset) -> Iterator[tuple[Offset, int]]:
-    """Yield the offset and timestamp of each record in the batch from offset `start` on. Yield nothing if the batch is
-    corrupt or is only a placeholder for missing offsets.
+def _offsets_and_timestamps(batch: BatchRow, start: Offset, since_ms: int = _ANY_MS) -> Iterator[tuple[Offset, int]]:
+    """Yield the offset and timestamp of each record in the batch from offset `start` and time `since_ms` on. Records
+    that cannot be read are left out, and a placeholder for missing offsets has none.
     """
     header = types_pb2.BatchHeader.FromString(batch.header)
     if batch.span and header.flags & FLAG_CONTROL:
         return
+    if header.codec == types_pb2.CODEC_KAFKA:
+        try:
+            for position, time_ms in kafka_batch.timestamps_since(
+                batch.payload, header.count, since_ms, batch.wall_ms, keeps_nulls=header.keeps_nulls
+            ):
+                if (offset := batch.base_offset + position) >= start:
+                    yield Offset(offset), time_ms
+        except CorruptBatch as error:
+            if not is_too_large(error):
+                return
+        else:
+            return
     for piece in decode_pieces(header, batch.payload, start - batch.base_offset):
-        records = piece.record_set.records
-        for offset, record in zip(
-            record_offsets(header, records, batch.base_offset + piece.first), records, strict=True
-        ):
-            if offset >= start:
-                yield Offset(offset), record.timestamp_ms or kafka_batch.timestamp_of(record, batch.wall_ms)
+        offsets = record_offsets(header, piece.record_set.records, batch.base_offset + piece.first)
+        times_ms = decode_kafka_timestamps_ms(piece.record_set, piece.raw, batch.wall_ms)
+        for offset, time_ms in zip(offsets, times_ms, strict=True):
+            if time_ms >= since_ms and offset >= start:
+                yield Offset(offset), time_ms

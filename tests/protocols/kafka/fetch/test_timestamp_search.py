@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, Offset, Term
+from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.compacted_segment import assemble_sparse_batches, encode_record, record_storage_key
 from raftmq.node.io_interfaces import BatchRow
@@ -19,6 +20,7 @@ from raftmq.protocols.kafka.fetch.timestamp_search import (
     find_last_batch,
 )
 from raftmq.v1 import types_pb2
+from tests.support.kafka.batches import batch_of, lower_kafka_size_limit
 
 
 def log_of(times: Sequence[int], rng: Random, together: int = 5) -> list[BatchRow]:
@@ -82,6 +84,61 @@ async def test_timestamp_search_finds_the_first_match_even_if_record_timestamps_
         scans = 0
         assert await find_first_record_since(read, Offset(0), Offset(200), 300, index=index, ahead_ms=300) is None
         assert scans in expected_scans, "the second search reads nothing again"
+
+
+def reader_of(header: types_pb2.BatchHeader, payload: bytes, append_time_ms: int) -> Read:
+    row = BatchRow(Offset(0), header.count, LogIndex(1), Term(1), append_time_ms, header.SerializeToString(), payload)
+
+    async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
+        return [row] if offset < row.next_offset else []
+
+    return read
+
+
+@pytest.mark.parametrize("keeps_nulls", [False, True])
+@pytest.mark.parametrize("seed", range(10))
+async def test_timestamp_search_in_a_kafka_batch_builds_no_records(
+    seed: int, keeps_nulls: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sizes and times need varints of every length, and some times are negative or missing."""
+    rng = Random(seed)
+    records = [
+        types_pb2.Record(
+            value=bytes(rng.choice([0, 100, 9_000])),
+            timestamp_ms=rng.choice([0, *[2**40 + rng.choice([-1, 1, 1]) * rng.randrange(2 ** rng.randrange(32))] * 9]),
+            kafka_timestamp_ms=rng.choice([0, -1]),
+        )
+        for _ in range(60)
+    ]
+    header, payload = kafka_batch.read_batch_parts(kafka_batch.encode_records_as_batch(0, 1, records, 0, by_log=False))
+    header.keeps_nulls = keeps_nulls
+    decoded = kafka_batch.decode_record_set(payload, header.count, keeps_nulls=keeps_nulls).records
+    times = [kafka_batch.timestamp_of(record, 2**40) for record in decoded]
+    monkeypatch.delattr(kafka_batch, "parse_records")
+    read = reader_of(header, payload, 2**40)
+    for at_ms in (0, *times, *(time + 1 for time in times)):
+        start = rng.randrange(len(times))
+        expected = next(((at, times[at]) for at in range(start, len(times)) if times[at] >= at_ms), None)
+        assert await find_first_record_since(read, Offset(start), Offset(60), at_ms, ahead_ms=2**50) == expected
+
+
+async def test_timestamp_search_reads_a_kafka_batch_that_is_too_large_to_decompress_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    header, payload = kafka_batch.read_batch_parts(batch_of("gzip", records=[(None, bytes(100), [])] * 50))
+    lower_kafka_size_limit(monkeypatch, 1_000)
+    at_ms = header.first_timestamp_ms + 40
+    assert await find_first_record_since(reader_of(header, payload, at_ms), Offset(0), Offset(50), at_ms) == (40, at_ms)
+
+
+@pytest.mark.parametrize("first_ms", [0, 1_000])
+async def test_timestamp_search_in_a_native_batch_reads_no_single_record(
+    first_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batch = make_batch([types_pb2.Record(value=b"v", timestamp_ms=first_ms and first_ms + n) for n in range(50)])
+    monkeypatch.delattr(kafka_batch, "timestamp_of")
+    found = await find_first_record_since(reader_of(batch.header, batch.records, 2_000), Offset(0), Offset(50), 1_007)
+    assert found == ((7, 1_007) if first_ms else (0, 2_000))
 
 
 async def test_timestamp_search_uses_append_time_for_records_without_a_timestamp() -> None:
