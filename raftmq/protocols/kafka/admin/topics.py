@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from itertools import chain
+from itertools import batched, chain
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -39,6 +39,8 @@ KAFKA_INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state", "__share_g
 """The topics in which Kafka keeps its own state. They are never created automatically: a monitor would read an empty
 one, and report that all is well."""
 CREATE_WAIT_MAX_MS = 60_000
+DELETIONS_AT_ONCE = 500
+"""Deletions wait for no election, so more of them than of creations can run concurrently."""
 POLLS_MAX, POLL_S = 100, 0.1
 """The number of checks for a live broker, and the pause between them."""
 
@@ -147,14 +149,7 @@ class TopicHandlers:
                 "configs": topic_configs.describe(created, self._policy),
             }
 
-        # Topics that are created concurrently share the controller's log entries, and elect their leaders together.
-        responses: list[Response] = []
-        for first in range(0, len(wanted), SIDE_BY_SIDE):
-            creations = (
-                respond_per_item([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE]
-            )
-            responses += chain.from_iterable(await asyncio.gather(*creations))
-        return {"topics": responses}
+        return {"topics": await _respond_concurrently(wanted, ("name",), create_or_exists, SIDE_BY_SIDE)}
 
     async def create_partitions(
         self, request: request_types.CreatePartitions, _version: int, session: KafkaSession
@@ -173,7 +168,7 @@ class TopicHandlers:
             await session.call(rpc_methods.ALTER_TOPIC, alter, within_ms + 1_000)
             return {}
 
-        return {"results": await respond_per_item(request.topics, ("name",), create)}
+        return {"results": await _respond_concurrently(request.topics or (), ("name",), create, SIDE_BY_SIDE)}
 
     async def delete_topics(
         self, request: request_types.DeleteTopics, _version: int, session: KafkaSession
@@ -195,7 +190,7 @@ class TopicHandlers:
             await session.call(rpc_methods.DELETE_TOPIC, deletion)
             return {"name": deletion.name}
 
-        return {"responses": await respond_per_item(wanted, ("name", "topic_id"), delete)}
+        return {"responses": await _respond_concurrently(wanted, ("name", "topic_id"), delete, DELETIONS_AT_ONCE)}
 
 
 def default_policy(cluster: ClusterConfig) -> TopicPolicy:
@@ -316,6 +311,20 @@ async def respond_per_item[ItemT](
                 code = ErrorCode.NOT_CONTROLLER
             response = {"error_code": code, "error_message": error.message}
         responses.append({**{name: getattr(item, name) for name in names}, **response})
+    return responses
+
+
+async def _respond_concurrently[ItemT](
+    items: Sequence[ItemT], names: Sequence[str], work: Callable[[ItemT], Awaitable[Response]], at_once: int
+) -> list[Response]:
+    """Like ``respond_per_item``, but concurrent, so that the changes share the controller's log entries, and new
+    partitions elect their leaders together.
+    """
+    responses: list[Response] = []
+    for turn in batched(items, at_once, strict=False):
+        responses += chain.from_iterable(
+            await asyncio.gather(*(respond_per_item([item], names, work) for item in turn))
+        )
     return responses
 
 
