@@ -593,9 +593,13 @@ class MetadataImage:
             topic_names=without(self.topic_names, [topic_id]),
             groups=without(self.groups, [partition.group for partition in topic.partitions]),
             loads=_updated_loads(self.loads, (), topic.partitions),
-            queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
-            queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
         )
+        if topic_id in self.queue_groups_by_topic:
+            image = replace(
+                image,
+                queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
+                queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
+            )
         return without_bindings_to(image, topic.name)
 
     # -- operations --------------------------------------------------------------------------------------------------

@@ -156,6 +156,11 @@ class Catalog:
                     self.logs[generation] = segments
             return segments
 
+    def peek(self, generation: Generation) -> Segments:
+        """Like ``get``, but remember nothing, which saves a read for a log that is about to be dropped."""
+        with self.lock:
+            return self.logs[generation] if generation in self.logs else self._read(generation)
+
     def _has_state(self, generation: Generation) -> bool:
         """Tell a log without segments from a dropped one. Readers and the mover may still ask for a dropped log, and
         nothing would remove its list again."""

@@ -137,7 +137,8 @@ class _Batch:
                 self._apply_catalog_change(generation, truncate_change(self._segments(generation), op))
             case DropReplica(_, generation):
                 try:
-                    self.garbage += [file_name(generation, segment.number) for segment in self._segments(generation)]
+                    segments = self.logs[generation] if generation in self.logs else self._catalog.peek(generation)
+                    self.garbage += [file_name(generation, segment.number) for segment in segments]
                 except StorageError:
                     self.leaves_orphans = True  # A replica with a damaged catalog is dropped after its rebuild.
                 self.logs[generation] = ()
