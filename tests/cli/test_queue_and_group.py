@@ -96,7 +96,8 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     settings = altered.document["settings"]
     assert (altered.document["version"], settings["attempts_max"], settings["lease_ms"]) == (2, 2, 50_000)
     listed = await command("queue", "list", "jobs")
-    assert cells(listed) == [["topic", "group", "version", "paused"], ["jobs", "mail", "2", "no"]]
+    assert cells(listed)[0] == ["topic", "group", "backlog", "leased", "delayed", "parked", "version", "paused"]
+    assert [row[:2] + row[-2:] for row in cells(listed)[1:]] == [["jobs", "mail", "2", "no"]]
 
     parked = await command("queue", "receive", "jobs", "mail", "--max", "2", "--then", "park", "--wait-ms", TIMEOUT_MS)
     assert (parked.code, parked.out) == (OK, "0\n1\n")

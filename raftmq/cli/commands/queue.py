@@ -42,6 +42,7 @@ from raftmq.cli.commands.queue_push import push
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offsets
+from raftmq.cli.queue_backlogs import QueueBacklog, fetch_queue_backlogs
 from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import SettingsArgument, parse_changes, show_settings
 from raftmq.cli.time_options import format_timestamp, parse_time_option
@@ -234,30 +235,40 @@ async def list_groups(
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List queue groups. For queues that AMQP clients declared, also show the declared name and arguments."""
+    """List queue groups and count their messages.
+
+    \b
+    backlog   unseen, ready, or waiting behind an earlier message with the same key
+    leased    delivered, but not yet acknowledged
+    delayed   scheduled, or waiting for a retry
+    parked    dead letters
+
+    A dash means that no leader has reported the counts. For queues that AMQP clients declared, the list also shows the
+    declared name and arguments.
+    """
     async with target.lookup_client() as client:
         groups = await client.queues.list_groups(name)
         topics = await client.admin.list_topics() if any(candidate.group == GROUP for candidate in groups) else ()
+        backlogs = await fetch_queue_backlogs(client, name) if groups else {}
     labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
 
     def declaration_of(group: QueueGroupDescription) -> Declaration | None:
         return parse_stored_declaration(labels.get((group.topic, group.group), ""))
 
     def row(group: QueueGroupDescription) -> tuple[object, ...]:
-        cells = group.topic, group.group, group.version, "yes" if group.settings.paused else "no"
+        counts = backlogs.get((group.topic, group.group), ["-"] * len(QueueBacklog._fields))
+        cells = group.topic, group.group, *counts, group.version, "yes" if group.settings.paused else "no"
         return (*cells, "" if (declaration := declaration_of(group)) is None else format_declaration(declaration))[
             : len(columns)
         ]
 
-    columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declaration_of, groups))]
-    output.show_list(
-        groups,
-        columns,
-        row,
-        as_json=as_json,
-        nothing="no queue groups",
-        document=lambda group: asdict(group) | declaration_json_field(declaration_of(group)),
-    )
+    def document(group: QueueGroupDescription) -> dict[str, Any]:
+        counts = backlogs.get((group.topic, group.group))
+        return asdict(group) | declaration_json_field(declaration_of(group)) | {"counts": counts and counts._asdict()}
+
+    columns = ["topic", "group", *(f"#{count}" for count in QueueBacklog._fields), "#version", "paused"]
+    columns += ["declared as"] * any(map(declaration_of, groups))
+    output.show_list(groups, columns, row, as_json=as_json, nothing="no queue groups", document=document)
 
 
 @app.command()
