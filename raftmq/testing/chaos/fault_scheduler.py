@@ -77,11 +77,15 @@ class FaultScheduler:
                 await self.measure_capacity()
 
     async def _repeat_missed_faults(self) -> None:
-        """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run."""
+        """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run. A crash of the
+        application has decided the verdict, so it ends the repetitions.
+        """
         rng = random.Random(f"{self.seed}/hits")
         plans = self.experiment.faults
         for plan in plans:
             while (repeat := plan.repeat) is not None:
+                if self.arena.application is not None and self.arena.application.crashed_process is not None:
+                    return
                 entries = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))
                 outcomes = Counter(with_role_checked(entry)["fired"] for entry in entries)
                 best_share = repeat.hits / max(1, repeat.hits + outcomes[False])

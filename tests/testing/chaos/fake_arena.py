@@ -231,6 +231,7 @@ async def arena(
                     SimpleNamespace(
                         instances={"worker": [worker_processes.workers[WORKER]]},
                         note_kill=lambda _: None,
+                        crashed_process=None,
                         detached_consumers=list,
                     ),
                 ),

@@ -25,7 +25,8 @@ from raftmq.testing.chaos.application.sessions import ClientSocket
 from raftmq.testing.chaos.application.traced_node import Tracer
 from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger, TriggerFiles
 from raftmq.testing.chaos.experiment import Experiment, parse
-from raftmq.testing.chaos.faults.application import KillAtMomentFault
+from raftmq.testing.chaos.faults.application import KillAtMomentFault, StrikeApplicationFault
+from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.verdict import RunOutcome
@@ -201,6 +202,23 @@ async def test_aimed_kill_hits_each_queue_and_group_that_its_plan_leaves_open(tm
     application.triggers.events().append(MessageEvent(0, "acknowledged", "orders", 0, 7, 8, group="billing", pid=20))
     parts = KillAtMomentFault.split(plan.faults[0], SimpleNamespace(application=application))
     assert [(part.process, part.topic, part.group) for part in parts] == aims
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys"),
+    [(KillAtMomentFault, {"when": "acknowledging"}), (StrikeApplicationFault, {"after_output": "paid"})],
+)
+async def test_kill_stops_waiting_for_its_moment_once_a_process_has_crashed(tmp_path, monkeypatch, kind, keys):
+    monkeypatch.setattr(Application, "wait_limit_s", float("inf"))
+    monkeypatch.setattr("raftmq.testing.chaos.faults.application.OUTPUT_SECONDS", float("inf"))
+    plan = beside_a_bystander("grpc", {"process": "worker"} | keys)
+    built = topology.build(plan.cluster, tmp_path, proxied=False, for_applications=True)
+    application = Application(plan.application, built, tmp_path, None, None)
+    fault = kind(plan.faults[0], SimpleNamespace(application=application))
+    asyncio.get_running_loop().call_soon(setattr, application.instances["shop"][0], "has_crashed", True)
+    await fault.wait_for_target()
+    with pytest.raises(NotAsPlanned, match=r"shop\.1 has crashed"):
+        await fault.inject()
 
 
 @pytest.mark.slow

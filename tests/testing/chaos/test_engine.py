@@ -177,6 +177,16 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
     assert len(run.log) == runs
 
 
+async def test_missed_faults_are_not_repeated_after_the_application_has_crashed() -> None:
+    repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"
+    plan = parse(f"name: x\nshows: y\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]", source="x")
+    run = FaultScheduler(
+        plan, 1, SimpleNamespace(application=SimpleNamespace(crashed_process="shop.1")), None, None, []
+    )
+    run._run_fault = mock.AsyncMock(side_effect=AssertionError("a fault was repeated"))
+    await run._repeat_missed_faults()
+
+
 @pytest.mark.parametrize(("also", "paused"), [("[growth]", [4, 8]), ("[]", [])])
 async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_growth(monkeypatch, also, paused):
     plan = parse(f"name: x\nshows: y\none_at_a_time: true\nalso: {also}\nfaults: [{{fault: kill, at: 0}}]", source="x")

@@ -58,6 +58,26 @@ async def test_chaos_failure_timeline_traces_the_message_that_the_failed_check_n
         assert [time for time, _ in life.steps] == times
 
 
+@pytest.mark.parametrize(
+    ("complaint", "which"),
+    [
+        ("the order of ann is open", "that may be affected"),
+        ("246 orders from 2027 are open", "that may be affected"),
+        ("7 orders are open, such as a-2", "that contains 'a-2', which the check printed"),
+        ("7 is wrong", "that contains '7', which the check printed"),
+    ],
+)
+async def test_failure_timeline_takes_only_an_id_as_the_name_of_a_message(complaint: str, which: str) -> None:
+    events = [
+        billing(1, "delivered", 0, "order a-1 paid 2027 amount 5"),
+        billing(2, "acknowledged", 0),
+        billing(3, "delivered", 1, "order a-2 open 2027 amount 7"),
+    ]
+    life = await message_life.describe(cast(Any, None), events, [], complaint, NAMES)
+    assert life is not None
+    assert life.title.startswith(f"The life of a message {which} (")
+
+
 async def test_chaos_failure_timeline_omits_commits_and_kills_of_another_consumer_group() -> None:
     events = [
         billing(1, "delivered", 0, "order a-1"),

@@ -67,9 +67,11 @@ async def describe(
         wanted = suspect_positions if complaint else suspect_positions[:1]
         texts = {position: known_texts[position] for position in wanted if position in known_texts}
         texts |= await _read(client, [position for position in wanted if position not in known_texts])
-        named = message_named_in(complaint, texts)
+        named, word = message_named_in(complaint, texts, known_texts) or (None, "")
         position = named or suspect_positions[0]
-        which = "a message that the check names" if named else "a message that may be affected"
+        which = (
+            f"a message that contains {word!r}, which the check printed" if named else "a message that may be affected"
+        )
         content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
         where = f"({position.topic}/{position.partition}, offset {position.offset}{content}) in {consumer}"
         life = MessageTimeline(
@@ -150,17 +152,23 @@ def likely_affected_messages(events: Sequence[MessageEvent], kills: Sequence[Kil
     return list(dict.fromkeys(candidates))[:SUSPECTS_MAX]
 
 
-def message_named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
-    """Return the first message of which `output` has a distinctive word, such as an id, or None.
+def message_named_in(
+    output: str, suspects: Mapping[Position, str], others: Mapping[Position, str]
+) -> tuple[Position, str] | None:
+    """Return the suspect whose id `output` most likely has, and that id, or None.
 
-    A word is distinctive if only one of the messages has it.
+    An id is a word with a digit that no other message has. A plain number comes last, since it may be a count.
     """
-    words = {position: set(_WORD.findall(text)) for position, text in texts.items()}
+    words = {position: set(_WORD.findall(text)) for position, text in {**others, **suspects}.items()}
     counts = Counter(word for position_words in words.values() for word in position_words)
     owners = {
-        word: position for position, position_words in words.items() for word in position_words if counts[word] == 1
+        word: position
+        for position in suspects
+        for word in words[position]
+        if counts[word] == 1 and any(map(str.isdigit, word))
     }
-    return next((owners[word] for word in _WORD.findall(output) if word in owners), None)
+    word = min(filter(owners.__contains__, _WORD.findall(output)), key=str.isdigit, default=None)
+    return None if word is None else (owners[word], word)
 
 
 def timeline_steps(

@@ -85,6 +85,11 @@ class Application:
         return self._instances_with_role("consumer")
 
     @property
+    def crashed_process(self) -> ApplicationProcess | None:
+        """An instance that has crashed and is not restarted. It fails the run, and others may get no more work."""
+        return next((process for process in self._processes() if process.has_crashed), None)
+
+    @property
     def names(self) -> dict[int, str]:
         """The name of the instance behind each process id that the application has had."""
         return {
@@ -139,9 +144,8 @@ class Application:
         self._spawn(self._progress_watcher.run())
         deadline = asyncio.get_running_loop().time() + self._plan.timeout
         while idle := self._progress_watcher.idle:
-            for process in self._processes():
-                if process.has_crashed:
-                    raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
+            if process := self.crashed_process:
+                raise ApplicationError(f"{process.name} crashed at startup: {' | '.join(process.last_lines)}")
             if asyncio.get_running_loop().time() > deadline:
                 raise ApplicationError(
                     f"nothing was processed from {', '.join(idle)} in {self._plan.timeout:g} s; "
@@ -157,7 +161,8 @@ class Application:
         await self._stop_role("producer")
         deadline = asyncio.get_running_loop().time() + self.wait_limit_s
         while not (is_drained := await self._progress_watcher.is_drained()):
-            if asyncio.get_running_loop().time() > deadline:
+            have_all_crashed = bool(self.consumers) and all(process.has_crashed for process in self.consumers)
+            if have_all_crashed or asyncio.get_running_loop().time() > deadline:
                 break
             await asyncio.sleep(POLL_S)
         self._recorder.write("drained", complete=is_drained)

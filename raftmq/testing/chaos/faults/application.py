@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess
@@ -40,7 +40,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
 
     async def wait_for_target(self) -> None:
         if self.plan.after_output is None:
-            await poll_until(
+            await self._wait_unless_crashed(
                 lambda: self.plan.manner == "cut" or len(self._running_processes) >= self.plan.count, RESTART_SECONDS
             )
             return
@@ -48,16 +48,18 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             asyncio.create_task(process.wait_for_output(self.plan.after_output)): process
             for process in self._candidates
         }
+        give_up = asyncio.create_task(self._wait_unless_crashed(lambda: False, OUTPUT_SECONDS))
         try:
-            done, _ = await asyncio.wait(waits, timeout=OUTPUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-            self._triggered = next((process for wait, process in waits.items() if wait in done), None)
+            await asyncio.wait([*waits, give_up], return_when=asyncio.FIRST_COMPLETED)
+            self._triggered = next((process for wait, process in waits.items() if wait.done()), None)
             self._printer_pid = self._triggered.pid if self._triggered else None
         finally:
-            for wait in waits:
+            for wait in (*waits, give_up):
                 wait.cancel()
 
     async def inject(self) -> None:
         if self.plan.after_output is not None and self._triggered is None:
+            self._expect_no_crash()
             raise NotAsPlanned(f"no process printed '{self.plan.after_output}' within {OUTPUT_SECONDS:g} s")
         if self.plan.manner == "cut":
             topology = self.arena.topology
@@ -75,6 +77,15 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         self.arena.rng.shuffle(running)
         running.sort(key=lambda process: process is not self._triggered)
         await self._hit_processes(running[: self.plan.count])
+
+    async def _wait_unless_crashed(self, is_so: Callable[[], bool], seconds: float) -> bool:
+        """Like ``poll_until``, but give up once a process has crashed, because the moment may then never come."""
+        await poll_until(lambda: is_so() or self._application.crashed_process is not None, seconds)
+        return is_so()
+
+    def _expect_no_crash(self) -> None:
+        if process := self._application.crashed_process:
+            raise NotAsPlanned(f"{process.name} has crashed, so the fault did not wait for its moment")
 
     def _check_reachable_by_signals(self, processes: list[ApplicationProcess]) -> None:
         if process := next(filter(processes.__contains__, self._application.detached_consumers()), None):
@@ -143,7 +154,7 @@ class KillAtMomentFault(StrikeApplicationFault):
         def has_passed() -> bool:
             return any(map(replace(trigger, pids=self._pids()).matches, application.triggers.events()[seen:]))
 
-        if await poll_until(has_passed, application.wait_limit_s) and (
+        if await self._wait_unless_crashed(has_passed, application.wait_limit_s) and (
             claimed := await self._arm_until_claimed(trigger, deadline)
         ):
             events = application.triggers.events()[seen:]
@@ -156,12 +167,15 @@ class KillAtMomentFault(StrikeApplicationFault):
         """Keep the trigger armed with the current process ids, and return it once a node has claimed it."""
         files = self._application.triggers
         loop = asyncio.get_running_loop()
-        while loop.time() < deadline:
+        while loop.time() < deadline and self._application.crashed_process is None:
             trigger = replace(trigger, pids=self._pids())
             files.arm(trigger)
             try:
                 armed = trigger.pids
-                await poll_until(lambda: not files.is_armed or self._pids() != armed, deadline - loop.time())  # noqa: B023
+                await self._wait_unless_crashed(
+                    lambda: not files.is_armed or self._pids() != armed,  # noqa: B023
+                    deadline - loop.time(),
+                )
             finally:
                 is_claimed = not files.disarm()
             if is_claimed:
@@ -171,6 +185,7 @@ class KillAtMomentFault(StrikeApplicationFault):
 
     async def inject(self) -> None:
         if (call := self._call) is None:
+            self._expect_no_crash()
             self._check_reachable_by_signals(self._running_processes)
             what = "received" if self.plan.when == "received" else "acknowledged"
             source = "/".join(filter(None, (self.plan.topic, self.plan.group)))
