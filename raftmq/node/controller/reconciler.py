@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from itertools import batched, compress
+from itertools import compress
 from operator import is_not
 
 import structlog
@@ -127,8 +127,6 @@ thousands of partitions would otherwise block all nodes for seconds at the same 
 SLICE_S = 0.02
 """Creating replicas pauses after this time at the latest, so that no heartbeat is delayed for longer."""
 PAUSE_MAX_S = 0.2
-GROUPS_PER_LOG_LINE = 100
-"""A line for each removed replica would cost as much as removing it."""
 
 
 class Reconciler:
@@ -192,7 +190,6 @@ class Reconciler:
             self._first_new_group = image.next_group_id
         replicas = self._replicas
         deleted = list[GroupId]()
-        removed = list[GroupId]()
         for group_id in group_ids:
             topic_and_partition = image.partition(group_id)
             runs = replicas.group(group_id) is not None
@@ -211,13 +208,11 @@ class Reconciler:
             self._maintenance.clear_settings(group_id)
             if _should_delete_replica(group_id, image):
                 if runs:
-                    removed.append(group_id)
+                    _log.info("removing replica", group=group_id)
                     replicas.drop(group_id, lives_on=topic_and_partition is not None)
                 if topic_and_partition is None:
                     deleted.append(group_id)
         replicas.forget(deleted)
-        for groups in batched(removed, GROUPS_PER_LOG_LINE, strict=False):
-            _log.info("removing replica", groups=list(groups))
 
     def _create_replica_batch(self, image: MetadataImage) -> float:
         """Create pending replicas for one short time slice, and return how many seconds to pause before the next.

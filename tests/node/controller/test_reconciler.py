@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from structlog.testing import CapturingLogger
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -91,14 +90,6 @@ def test_replicas_are_created_and_removed_with_their_topic(cluster: Nodes, log: 
         cluster.restart(number)
     cluster.settle()
     assert all(running_groups(cluster, number) == [] for number in (1, 2, 3)), "and nothing is left on disk"
-
-
-def test_replicas_that_are_removed_together_share_a_log_line(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster.create_topic("orders", partitions=3)
-    monkeypatch.setattr(reconciler, "_log", logger := CapturingLogger())
-    delete(cluster, "orders")
-    cluster.until(lambda: all(running_groups(cluster, number) == [] for number in (1, 2, 3)))
-    assert [call.kwargs for call in logger.calls if call.args == ("removing replica",)] == [{"groups": [1, 2, 3]}] * 3
 
 
 def test_replicas_of_a_large_topic_are_created_a_few_at_a_time(
