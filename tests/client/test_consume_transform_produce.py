@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -15,6 +15,8 @@ from raftmq.common import rpc_methods
 from tests.client.fake_group import KEY, PartitionListener, consumer
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
+from tests.support.client.consumer import fill, take
+from tests.support.client.leases import until
 from tests.support.client.transacting import Queue, TransactionalCoordinator
 
 pytestmark = pytest.mark.extended
@@ -229,3 +231,46 @@ async def test_transaction_aborts_if_a_message_lease_has_expired(cluster: Cluste
         with pytest.raises(errors.LeaseExpired):
             await work()
     assert bills.values() == []
+
+
+async def test_first_transaction_takes_back_the_automatic_commits_of_the_records_that_it_covers(
+    cluster: Cluster, client: Client
+) -> None:
+    fill(cluster.create("orders")[0], 1, size=5)
+    async with client.consumer("orders", group="billing", commit_interval_ms=1) as orders:
+        await take(orders, 4)
+        while (await client.groups.committed("billing"))["orders", 0].offset < 3:
+            pass
+        with suppress(ZeroDivisionError):
+            async with client.transaction("billing", orders):
+                assert (await client.groups.committed("billing"))["orders", 0].offset == 0
+                raise ZeroDivisionError
+        assert await take(orders, 4) == [b"0", b"1", b"2", b"3"]
+    assert (await client.groups.committed("billing"))["orders", 0].offset == 0
+
+
+async def test_first_transaction_is_refused_if_a_committed_partition_has_gone_to_another_member(
+    cluster: Cluster, client: Client
+) -> None:
+    for partition in cluster.create("orders", partitions=2):
+        fill(partition, 1, size=2)
+    async with client.consumer("orders", group="billing") as orders:
+        await take(orders, 4)
+        waiting = asyncio.create_task(anext(orders))
+        async with client.consumer("orders", group="billing") as other:
+            await until(lambda: other.assignment)
+            waiting.cancel()
+            with pytest.raises(errors.PreconditionFailed, match='commit="manual"'):
+                async with client.transaction("billing", orders):
+                    pass
+
+
+async def test_consumer_rewinds_if_its_transaction_cannot_begin(cluster: Cluster, client: Client) -> None:
+    fill(cluster.create("orders")[0], 1)
+    cluster.script("BeginTransaction", Fault(refuse=errors.InvalidArgument("as planned")))
+    async with client.consumer("orders", group="billing", commit="manual") as orders:
+        await take(orders, 2)
+        with pytest.raises(errors.InvalidArgument):
+            async with client.transaction("billing", orders):
+                pass
+        assert await take(orders, 1) == [b"0"]

@@ -14,11 +14,9 @@ import pytest
 from raftmq.client.blocking import BlockingWorker
 from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.queues.message import QueueMessage
-from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import InvalidArgument, NoLeader, RaftmqError
-from raftmq.v1 import queue_pb2
-from tests.support.client.leases import Partition
+from tests.support.client.leases import FailureRecordingPartition, work
 
 DONE: list[int] = []
 
@@ -59,46 +57,6 @@ KINDS: dict[str, Callable[[Any], object]] = {
     "partial of an asynchronous one": partial(asynchronous),
     "returns a coroutine": lambda message: asynchronous(message),
 }
-
-
-class FailureRecordingPartition(Partition):
-    """Records failed messages. `rejection` is the response to the next request to park a message."""
-
-    def __init__(self, messages: int) -> None:
-        super().__init__(messages)
-        self.retried: list[str] = []
-        self.parked: list[str] = []
-        self.rejection: InvalidArgument | None = None
-        self.is_last_attempt = False
-
-    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
-        match request:
-            case queue_pb2.RetryRequest():
-                self.retried.append(request.error)
-                return queue_pb2.RetryResponse(at_end=[0] if self.is_last_attempt else [])
-            case queue_pb2.ParkRequest():
-                if self.rejection is not None:
-                    raise self.rejection
-                self.parked.append(request.reason)
-        return await super().to_partition(topic, partition, method, request, **more)
-
-
-async def work(worker: QueueWorker, handle: Callable[[QueueMessage], object], messages: int = 1) -> None:
-    """Run the worker until `messages` messages are settled."""
-    stop = asyncio.Event()
-    count = 0
-
-    def forget(*deliveries: Any) -> None:
-        nonlocal count
-        count += len(deliveries)
-        settled(*deliveries)
-        if count == messages:
-            stop.set()
-
-    async with worker:
-        settled = worker._leases.forget
-        worker._leases.forget = forget
-        await worker.run(handle, stop=stop)
 
 
 @pytest.fixture

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftmq.client.completion.open_objects import CommitBarrier
 from raftmq.client.consuming.fetcher import PartitionFetcher
+from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.consuming.transaction_offsets import TransactionOffsets
 from raftmq.client.producing import sender
 from raftmq.client.producing.accumulator import ProducerBatch
 from raftmq.client.producing.sender import PartitionSender
+from raftmq.client.queues.message import QueueMessage
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import Outcome, with_outcome
 from tests.mutants.table import Patch, instead, mutant
@@ -105,3 +109,43 @@ def batch_read_from_its_start(patch: Patch) -> None:
             add_piece(self, stored, *arguments)
         finally:
             self._fetch_offset = max(wanted, self._fetch_offset)
+
+
+PROGRAMS = "tests/client/test_drawn_programs.py"
+
+
+@mutant(AREA, PROGRAMS, "test_member_commits_only_finished_orders_whose_bills_are_stored")
+def end_of_block_commits(patch: Patch) -> None:
+    """Leaving a member's block counts its current record as processed."""
+
+    async def leaving(self: GroupConsumer, kind: object, *_: object) -> None:
+        if kind is None:
+            self._mark_processed()
+        await self.close()
+
+    patch.setattr(GroupConsumer, "__aexit__", leaving)
+
+
+@mutant(AREA, PROGRAMS, "test_member_commits_only_finished_orders_whose_bills_are_stored")
+def commit_ignores_failed_records(patch: Patch) -> None:
+    """A member commits although a record that it has enqueued has failed."""
+    patch.setattr(CommitBarrier, "check", lambda self: None)
+
+
+@mutant(
+    AREA,
+    "tests/client/test_consume_transform_produce.py",
+    "test_first_transaction_takes_back_the_automatic_commits_of_the_records_that_it_covers",
+)
+def early_commits_kept(patch: Patch) -> None:
+    """What a member has committed before its first transaction stays committed if that is aborted."""
+
+    async def keeping(self: TransactionOffsets) -> None: ...
+
+    patch.setattr(TransactionOffsets, "take_back_commits", keeping)
+
+
+@mutant(AREA, PROGRAMS, "test_worker_acknowledges_only_finished_orders_whose_bills_are_stored")
+def acknowledgement_overtakes_records(patch: Patch) -> None:
+    """A message is acknowledged without waiting for the records of its handler."""
+    patch.setattr(QueueMessage, "_handler_records", lambda self: ())

@@ -155,6 +155,8 @@ async def consume(
                 consumer = client.consumer(names[0], partitions=partition, start=position, until=until, rack=rack)
             async with _report_commits_on_broken_pipe(client, member), consumer, stop_on_broken_pipe():
                 await printer.run(consumer)
+                if isinstance(consumer, GroupConsumer) and member.commit == "after":
+                    await consumer.commit()  # --max ends the loop without asking for another record
             if not printer.printed:
                 await check_offset_not_past_end(client, names[0], begin, partition, "--from")
     except OffsetOutOfRange as error:

@@ -24,6 +24,8 @@ released.
 SPLIT_MIN = 256
 """The smallest number of messages to which a poll is limited so that it overlaps with processing. A poll costs as much
 CPU time as one or two hundred messages in it, so smaller ones would lose more than they gain."""
+GROWTH = 4
+"""The factor by which the prefetch target may grow with each message, so that one quick message proves little."""
 WEIGHT = 1 / 16
 """Weight of the newest measurement in the mean time for a message."""
 
@@ -118,7 +120,7 @@ class Demand:
             mean_s = self._mean_processing_s
             took_s = max(now - self._last_delivered_at, 1e-6)
             self._mean_processing_s = mean_s = mean_s + (took_s - mean_s) * WEIGHT if mean_s else took_s
-            self._prefetch_target = min(PREFETCH_MAX, 2 * self._prefetch_target + 1, int(AHEAD_S / mean_s))
+            self._prefetch_target = min(PREFETCH_MAX, GROWTH * (self._prefetch_target + 1) - 1, int(AHEAD_S / mean_s))
         self._last_activity_at = now
         self._is_idle = False
 

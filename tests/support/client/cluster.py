@@ -237,6 +237,8 @@ class Cluster:
             raise _BareStatus(grpc.StatusCode.UNAVAILABLE)
         for info in response.nodes if method is rpc_methods.GET_METADATA else ():
             info.port = self.ports.get(info.node_id, 1)
+        if method is rpc_methods.RECEIVE:
+            response.offers_stream = False  # the interceptor does not serve Work streams
         if edit := self.edits.get(_name(method)):
             edit(response)
         return response

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from random import Random
 from typing import Any
 
@@ -53,8 +53,13 @@ async def work(client: Client, handle: Handle, key_run_max: int = 10, concurrenc
         await running
 
 
-def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **settings: Any) -> list[tuple[int, int]]:
-    """Return the offset and attempt of each message that the handler receives."""
+def handled(
+    cluster: Cluster, keys: str, handle: Handle | None = None, ack_error: type[Exception] | None = None, **settings: Any
+) -> list[tuple[int, int]]:
+    """Return the offset and attempt of each message that the handler receives.
+
+    Closing the worker must raise `ack_error`, if that is given.
+    """
     given: list[tuple[int, int]] = []
 
     async def noting(message: raftmq.QueueMessage) -> None:
@@ -65,7 +70,8 @@ def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **setting
     async def whole(client: Client) -> None:
         async with client:
             await fill(client, keys, **settings)
-            await work(client, noting)
+            with pytest.raises(ack_error) if ack_error else nullcontext():
+                await work(client, noting)
 
     cluster.run(whole(cluster.client()))
     return given
@@ -112,7 +118,8 @@ def test_redelivered_message_is_not_overtaken_within_its_key(cluster: Cluster, f
         if (message.offset, message.attempt) == (1, 1):
             await failure(message)
 
-    assert handled(cluster, "aaaa", handle, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
+    ack_error = LeaseExpired if failure is gives_up_its_lease else None
+    assert handled(cluster, "aaaa", handle, ack_error, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
 
 
 def test_handler_gets_messages_of_one_key_once_and_in_order_even_if_one_is_dead_lettered_or_slow(
@@ -150,7 +157,14 @@ def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_ba
 
     monkeypatch.setattr(Settler, "_call_with_retries", losing)
     monkeypatch.setattr(Settler, "take_acks_to_piggyback", lambda _: [])
-    assert [offset for offset, _ in handled(cluster, "aaa", handle, lease_ms=2_000)] == [0, 1, 2, 0, 1, 2]
+    assert [offset for offset, _ in handled(cluster, "aaa", handle, raftmq.Unavailable, lease_ms=2_000)] == [
+        0,
+        1,
+        2,
+        0,
+        1,
+        2,
+    ]
 
 
 def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster: Cluster) -> None:

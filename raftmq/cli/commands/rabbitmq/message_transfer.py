@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from raftmq.cli.commands.rabbitmq.amqp_consumer import PREFETCH, SILENCE_S, SourceDelivery, SourceQueueConsumer
@@ -132,7 +133,8 @@ class QueueTransfer:
                 receipts.append(receipt)
         except (RaftmqError, AmqpError) as error:
             failures.append(error)
-        await self.producer.flush()
+        with suppress(RaftmqError):  # the receipts tell which messages have failed
+            await self.producer.flush()
         stored = [
             delivery.tag for delivery, receipt in zip(deliveries, receipts, strict=False) if not receipt.exception()
         ]
