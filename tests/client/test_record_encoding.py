@@ -26,8 +26,8 @@ OTHERS = st.sampled_from(
         NewRecord("text"),  # type: ignore[arg-type]
         NewRecord(b"", headers=[("", b"")]),
         NewRecord(b"", timestamp_ms=1),
-        NewRecord(b"", deliver_at_ms=1),
-        NewRecord(b"", expires_at_ms=1),
+        NewRecord(b"", deliver_at_ms=10**12),
+        NewRecord(b"", expires_at_ms=10**12),
         NewRecord(b"", priority=1),
         NewRecord(b"", deliver_after_ms=1),
         NewRecord(b"", deliver_after_ms=None),  # type: ignore[arg-type]

@@ -59,14 +59,40 @@ async def test_batch_and_single_record_sends_store_the_same_delivery_time_expiry
     cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
-    later = raftmq.NewRecord(b"later", deliver_at_ms=5, expires_at_ms=7, priority=9)
+    later = raftmq.NewRecord(b"later", deliver_at_ms=5 * 10**11, expires_at_ms=7 * 10**11, priority=9)
     await client.send_once("t", [later], message_id="id", partition=0)
     async with client.producer("t") as producer:
         await producer.send_batch([later], partition=0)
-        await producer.send(b"later", partition=0, deliver_at_ms=5, expires_at_ms=7, priority=9)
+        await producer.send(b"later", partition=0, deliver_at_ms=5 * 10**11, expires_at_ms=7 * 10**11, priority=9)
         with pytest.raises(errors.InvalidArgument):
             await producer.send_batch([later._replace(priority=256)], partition=0)
     with pytest.raises(errors.InvalidArgument):
         await client.send_once("t", [later._replace(priority=-1)], message_id="other", partition=0)
     stored = [record for batch in partition.batches for record in decode_records(batch.header, batch.records)]
-    assert [(one.deliver_at_ms, one.expires_at_ms, one.priority) for one in stored] == [(5, 7, 9)] * 3
+    assert [(one.deliver_at_ms, one.expires_at_ms, one.priority) for one in stored] == [(5 * 10**11, 7 * 10**11, 9)] * 3
+
+
+async def test_repeated_call_with_a_delay_is_a_duplicate_unless_the_delay_or_the_records_differ(
+    cluster: Cluster, client: Client
+) -> None:
+    cluster.create("t", partitions=2)
+    await client.exchanges.declare("x", "fanout")
+    await client.exchanges.bind("x", topic="t")
+    records = [raftmq.NewRecord(b"v", b"%d" % key, deliver_after_ms=60_000 * (key % 3)) for key in range(8)]
+
+    async def send(records: list[raftmq.NewRecord]) -> list[bool]:
+        cluster.pass_time(2)
+        async with raftmq.connect(cluster.addresses) as process:
+            receipts = await process.send_once("t", records, message_id="sent")
+            published = await process.publish_batch("x", records, message_id="published")
+        return [receipt.duplicate for receipt in (*receipts, *published.topics[0].receipts)]
+
+    assert await send(records) == [False] * 4
+    assert await send(records) == [True] * 4
+    for change in ({"deliver_after_ms": 60_001}, {"value": b"w"}):
+        with pytest.raises(errors.InvalidArgument, match="already used for a different batch"):
+            await send([records[0], records[1]._replace(**change), *records[2:]])
+    for batch in (batch for partition in cluster.topics["t"] for batch in partition.batches):
+        for stored in decode_records(batch.header, batch.records):
+            delay_ms = records[int(stored.key)].deliver_after_ms
+            assert stored.deliver_at_ms == (delay_ms and batch.append_time_ms + delay_ms)

@@ -26,6 +26,8 @@ pytestmark = pytest.mark.extended
         ({"value": b"", "deliver_after_ms": 1.5}, "deliver_after_ms"),
         ({"value": b"", "deliver_at_ms": 1_797_897_600}, "deliver_at_ms"),
         ({"value": b"", "expires_at_ms": 1_797_897_600}, "expires_at_ms"),
+        ({"value": b"", "deliver_at_ms": 300_000}, "deliver_at_ms"),
+        ({"value": b"", "expires_at_ms": 300_000}, "expires_at_ms"),
         ({"value": b"", "timestamp_ms": 1.5}, "timestamp_ms"),
     ],
 )

@@ -67,7 +67,7 @@ def test_many_leases_expiring_at_once_are_requeued_over_several_raft_entries(
 ) -> None:
     """A replica applies an entry in one step, and a million expiring leases in one entry would take seconds."""
     monkeypatch.setattr(state_machine, "DUE_MAX", 2)
-    records = [types_pb2.Record(value=b"v", expires_at_ms=1)] * 3 + [types_pb2.Record(value=b"v")] * 20
+    records = [types_pb2.Record(value=b"v", expires_at_ms=10**11)] * 3 + [types_pb2.Record(value=b"v")] * 20
     lead = queue.lead
     queues = queue.node_core(queue.lead).queues
     queue.do(
