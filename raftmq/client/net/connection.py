@@ -12,12 +12,22 @@ from google.protobuf.message import Message
 
 from raftmq.client.net.connection_monitor import Link, Options, ThroughputEstimator
 from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling, note_grpc_channel_opening
+from raftmq.client.net.grpc_process import mocked_clock_problem, without_fork_support
 from raftmq.client.net.login import LoginCall, Metadata, Session
 from raftmq.client.net.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method, StreamMethod
 from raftmq.common.tls.diagnosis import WRONG_PORT, find_tls_problem
-from raftmq.errors import InvalidArgument, Outcome, RaftmqError, TlsFailed, Unauthenticated, Unavailable, WrongPort
+from raftmq.errors import (
+    InvalidArgument,
+    Outcome,
+    PreconditionFailed,
+    RaftmqError,
+    TlsFailed,
+    Unauthenticated,
+    Unavailable,
+    WrongPort,
+)
 from raftmq.v1 import access_pb2, broker_pb2
 
 if TYPE_CHECKING:
@@ -115,7 +125,8 @@ class NodeChannel:
         self._was_connected = False
         self._session = session or Session()
         note_grpc_channel_opening()
-        self._links = [self._create_link()]
+        with without_fork_support():
+            self._links = [self._create_link()]
         self._link_close_tasks: set[asyncio.Task[None]] = set()
         self._sent, self._received = ThroughputEstimator(), ThroughputEstimator()
         self._stream = ProduceStream(self._open_stream, self._translate_rpc_error)
@@ -416,6 +427,8 @@ class NodeChannel:
         trailers = cast("Iterable[tuple[str, str | bytes]]", rpc_error.trailing_metadata() or ())
         error = grpc_status.decode(rpc_error.code().name, rpc_error.details() or "", trailers)
         if grpc_status.is_transport_error(error):
+            if rpc_error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and (problem := mocked_clock_problem()):
+                return PreconditionFailed(problem, outcome=Outcome.UNKNOWN)
             self._note_failure()
             error.message = f"{self.address}: {error.message}"
             error.args = (error.message,)

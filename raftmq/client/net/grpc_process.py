@@ -1,0 +1,53 @@
+"""Handles what gRPC takes from the whole process: its support for ``fork()``, and the wall clock."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
+CLOCK_LAG_MAX_S = 0.5
+
+_environment_lock = threading.Lock()
+_has_opened_channel = threading.Event()
+
+
+@contextmanager
+def without_fork_support() -> Iterator[None]:
+    """Turn off gRPC's fork handlers if the block opens the process's first channel, unless the user has set them.
+
+    They restart gRPC's threads in every child, which often aborts it even if it never uses gRPC. gRPC reads the
+    variable once, so it is removed again, and other programs do not inherit it.
+    """
+    if _has_opened_channel.is_set():
+        yield
+        return
+    with _environment_lock:
+        is_unset = FORK_SUPPORT not in os.environ
+        if is_unset:
+            os.environ[FORK_SUPPORT] = "0"
+        try:
+            yield
+            _has_opened_channel.set()
+        finally:
+            if is_unset:
+                del os.environ[FORK_SUPPORT]
+
+
+def mocked_clock_problem() -> str:
+    """Return why calls time out at once if ``time.time`` is mocked to return the past, and otherwise "".
+
+    gRPC computes deadlines with that function, but compares them with the system's clock.
+    """
+    if not hasattr(time, "clock_gettime"):
+        return ""
+    lag_s = time.clock_gettime(time.CLOCK_REALTIME) - time.time()
+    if lag_s <= CLOCK_LAG_MAX_S:
+        return ""
+    return (
+        f"time.time() is {lag_s:.0f} s behind the system's clock, so gRPC's deadlines have already passed: with "
+        'freezegun, pass ignore=["asyncio", "grpc", "raftmq"] to freeze_time'
+    )
