@@ -17,7 +17,6 @@ from raftmq.client.net.login import LoginCall, Metadata, Session
 from raftmq.client.net.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method, StreamMethod
-from raftmq.common.tls.diagnosis import WRONG_PORT, find_tls_problem
 from raftmq.errors import (
     InvalidArgument,
     Outcome,
@@ -233,6 +232,8 @@ class NodeChannel:
                 self._replace(link)
         if self._was_connected and credentials is None:
             return error
+        from raftmq.common.tls.diagnosis import WRONG_PORT, find_tls_problem  # slow to import, and rarely needed
+
         pems = None if credentials is None else credentials.pems
         reason = await asyncio.to_thread(find_tls_problem, self.address.host, self.address.port, pems)
         if not reason:
