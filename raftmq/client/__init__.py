@@ -72,7 +72,7 @@ from raftmq.client.consuming.group_options import GroupOptions
 from raftmq.client.consuming.table import Changes, Table, TableOptions
 from raftmq.client.net.connection import AddressMap
 from raftmq.client.producing.producer import Producer
-from raftmq.client.publishing.publisher import CORRELATION_ID, REPLY_TO, Requester
+from raftmq.client.publishing.requester import CORRELATION_ID, REPLY_TO, Requester
 from raftmq.client.queues.acknowledgements import AckReceipt
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.worker import QueueWorker

@@ -1,44 +1,38 @@
-"""Publishes records to exchanges, and implements request-reply.
+"""Sends records without a producer: to exchanges, to topics under a message id, and as requests and replies.
 
 A publish to several topics is not atomic, so every publish has a message id. The client retries until every topic has
 the records or the timeout expires, and each attempt appends only to the topics that lack them.
-
-Request-reply uses ordinary topics and two headers::
-
-    requester ── raftmq-reply-to: replies, raftmq-correlation-id: 7f.. ──> topic or exchange ──> responder
-              <───────────────────── topic "replies", raftmq-correlation-id: 7f.. ──────────────────┘
-
-This is a convention between clients, and the broker is unaware of it. Requests and replies are stored, ordered and
-replicated like any other record. Several requesters can share a reply topic, because each skips the others' replies.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol, Self
-from uuid import uuid4
+from typing import Any
 
 from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
-from raftmq.client.consuming.consumer import Consumer
-from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.net import protobuf_conversion
-from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import HasHeader, Router
 from raftmq.client.producing.record_encoding import check_acks, record_to_proto
+from raftmq.client.publishing.requester import Request, Requester, reply_record
 from raftmq.client.retry import may_retry_read
-from raftmq.client.tracing import trace_send, with_context
+from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.core.records.batch import generated_id
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 ATTEMPT_TIMEOUT_MS = 10_000
 ROUTING_KEY = "raftmq-routing-key"
 """The header that holds the routing key with which a record was published."""
+
+
+def _new_message_id() -> str:
+    return generated_id(os.urandom(16).hex())
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
@@ -153,137 +147,6 @@ class _ExchangePublish:
         if error.outcome is Outcome.NOT_APPLIED and earlier is not None and earlier.outcome is not error.outcome:
             error.outcome = Outcome.UNKNOWN  # an earlier attempt may have been applied
         return TopicReceipt(result.topic, receipts or (() if before is None else before.receipts), error)
-
-
-REPLY_TO = "raftmq-reply-to"
-"""The request header that names the topic for the reply."""
-CORRELATION_ID = "raftmq-correlation-id"
-"""The header that matches a reply to its request. Both have the same value."""
-
-_READING = FetchSettings(prefetch_bytes=1024 * 1024, on_trimmed="earliest")
-"""Replies that are removed before they are read are skipped, because no request is waiting for them any more."""
-
-
-class Request(Protocol):
-    """A consumed record or a queue message that can be replied to."""
-
-    @property
-    def headers(self) -> Sequence[tuple[str, bytes]]: ...
-
-
-def header(record: Request, name: str) -> bytes | None:
-    """Return the value of the first header with this name, or None if the record has none."""
-    return next((value for header_name, value in record.headers if header_name == name), None)
-
-
-def reply_record(request: Request, value: bytes | None, headers: Headers) -> tuple[str, NewRecord]:
-    """Return the topic and the record of the reply to `request`. Raises InvalidArgument if it expects no reply."""
-    reply_to = header(request, REPLY_TO)
-    if not reply_to:
-        raise InvalidArgument(
-            f"the record has no {REPLY_TO} header, so there is nowhere to send a reply", field="record"
-        )
-    correlation_id = header(request, CORRELATION_ID)
-    correlation = [] if correlation_id is None else [(CORRELATION_ID, correlation_id)]
-    # The correlation id is also the key, which spreads replies over the partitions.
-    return reply_to.decode(), NewRecord(value, correlation_id, [*with_context(headers), *correlation])
-
-
-class Requester:
-    """Sends concurrent requests, and reads their replies from one topic. Create it with `Client.requester`."""
-
-    def __init__(self, reply_to: str, client: PublishingClient) -> None:
-        self.reply_to = reply_to
-        # Read from the current end of the topic, which is determined before the first request is sent.
-        self._consumer = Consumer(reply_to, client._router, _READING, partitions=None, start="latest", until=None)
-        self._client = client
-        self._pending_replies: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
-        self._reply_reader_task: asyncio.Task[None] | None = None
-        self._failure: RaftmqError | None = None
-        self._loop_affinity = LoopAffinity("the requester")
-
-    async def request(
-        self,
-        value: bytes | None,
-        *,
-        topic: str = "",
-        exchange: str = "",
-        routing_key: str = "",
-        key: bytes | None = None,
-        headers: Headers = (),
-        timeout_ms: int = 30_000,
-    ) -> ConsumedRecord:
-        """Send a request to a topic or an exchange, and return the first reply.
-
-        The request is an ordinary record that stays in the topic, so it may still be processed after this call times
-        out. Calling again sends a second request.
-
-        Raises Unroutable if an exchange routes to no topic, DeadlineExceeded (outcome UNKNOWN) if no reply arrives, and
-        any error from sending or reading.
-        """
-        if bool(topic) == bool(exchange):
-            raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
-        self._loop_affinity.check()
-        assert self._reply_reader_task is not None
-        if self._reply_reader_task.done():
-            raise self._closed_error()
-        correlation_id = uuid4().hex
-        message_id = generated_id(correlation_id)
-        reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
-        record = NewRecord(value, key, [*with_context(headers), *reply_headers])
-        reply: asyncio.Future[ConsumedRecord] = asyncio.get_running_loop().create_future()
-        self._pending_replies[correlation_id.encode()] = reply
-        try:
-            async with asyncio.timeout(timeout_ms / 1000):
-                if topic:
-                    await self._client.send_once(topic, [record], message_id=message_id, timeout_ms=timeout_ms)
-                else:
-                    await self._client.publish_batch(
-                        exchange,
-                        [record],
-                        routing_key=routing_key,
-                        headers=record.headers,
-                        mandatory=True,
-                        message_id=message_id,
-                        timeout_ms=timeout_ms,
-                    )
-                return await reply
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"no reply in topic {self.reply_to} within {timeout_ms} ms", outcome=Outcome.UNKNOWN
-            ) from None
-        finally:
-            del self._pending_replies[correlation_id.encode()]
-            reply.cancel()
-
-    async def __aenter__(self) -> Self:
-        await self._consumer.__aenter__()
-        self._reply_reader_task = asyncio.create_task(self._read(), name="raftmq-replies")
-        self._loop_affinity.bind_to_running_loop()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._reply_reader_task is not None
-        self._reply_reader_task.cancel()
-        await asyncio.wait({self._reply_reader_task})
-        await self._consumer.close()
-
-    async def _read(self) -> None:
-        try:
-            async for record in self._consumer:
-                waiting = self._pending_replies.get(header(record, CORRELATION_ID) or b"")
-                if waiting is not None and not waiting.done():
-                    waiting.set_result(record)
-        except RaftmqError as error:
-            self._failure = error
-        finally:
-            for waiting in self._pending_replies.values():
-                if not waiting.done():
-                    waiting.set_exception(self._closed_error())
-
-    def _closed_error(self) -> RaftmqError:
-        reason = "the requester is closed" if self._failure is None else self._failure.message
-        return Unavailable(f"no more replies are read from topic {self.reply_to}: {reason}", outcome=Outcome.UNKNOWN)
 
 
 class PublishingClient:
@@ -426,18 +289,19 @@ class PublishingClient:
                 records=[record_to_proto(with_routing_key(record, routing_key), clock) for record in sent],
                 mandatory=mandatory,
                 acks=acks.value,
-                message_id=message_id or generated_id(uuid4().hex),
+                message_id=message_id or _new_message_id(),
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
-            published = await _ExchangePublish(_IdempotentRetrier(self._router, timeout_ms), request).run()
+            attempts = _IdempotentRetrier(self._router, timeout_ms)
+            published = await _ExchangePublish(attempts, request).run()
             if raise_errors:
                 raise_failure(published)
         return published
 
     def requester(self, reply_to: str) -> Requester:
         """Create a requester that receives its replies on the topic `reply_to`. See `Requester.request`."""
-        return Requester(reply_to, self)
+        return Requester(reply_to, self, self._router)
 
     async def request(
         self,
@@ -471,7 +335,7 @@ class PublishingClient:
         Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
         topic, record = reply_record(request, value, headers)
-        [receipt] = await self.send_once(topic, [record], message_id=generated_id(uuid4().hex), timeout_ms=timeout_ms)
+        [receipt] = await self.send_once(topic, [record], message_id=_new_message_id(), timeout_ms=timeout_ms)
         return receipt
 
 
