@@ -999,9 +999,9 @@ Global___ListPoliciesResponse: _TypeAlias = ListPoliciesResponse  # noqa: Y015
 @_typing.final
 class Quota(_message.Message):
     """A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
-    over the limit, and requests on a ProduceStream, fail with QUOTA_EXCEEDED (RESOURCE_EXHAUSTED)
-    and a time to wait. Other streams are slowed down instead. Admin and Cluster calls are not
-    counted. A limit of 0 means unlimited.
+    over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
+    (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
+    Cluster calls are not counted. A limit of 0 means unlimited.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1016,7 +1016,9 @@ class Quota(_message.Message):
     sets the default for each client without a quota of its own.
     """
     produce_bytes_per_s: _builtins.int
-    """Request bytes per second for Produce, ProduceStream, Publish, AckAndPublish and Work."""
+    """Request bytes per second for Produce, ProduceStream, Publish, PublishMany, AckAndPublish and
+    Work.
+    """
     fetch_bytes_per_s: _builtins.int
     """Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
     size is known, so any excess throttles the next request or the stream's next response.

@@ -136,6 +136,8 @@ class ProduceRequest(_message.Message):
     RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     CHECK_RECORDS_FIELD_NUMBER: _builtins.int
+    DELAYS_MS_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -211,6 +213,22 @@ class ProduceRequest(_message.Message):
         its ids without creating duplicates.
         """
 
+    @_builtins.property
+    def delays_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Either empty, or for each plain record the delay from which its `deliver_at_ms` was computed,
+        or 0 if it has none. With `message_id`, the leader then counts the delay from the append, so
+        a repeated request is a duplicate although it has a later `deliver_at_ms`. Always set
+        `deliver_at_ms` too: it applies without `message_id`, and before cluster version 17.
+        """
+
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProducePart]:
+        """Instead of `batch` and `records`: the records of up to 1,000 requests, each with a distinct
+        message id. They share one log entry, but each part is deduplicated as if it had been sent
+        alone, and `Receipt.places` reports on each. If one part is rejected, all are. Needs
+        `partition`, cluster version 17, and a topic without backlog limits.
+        """
+
     def __init__(
         self,
         *,
@@ -229,10 +247,12 @@ class ProduceRequest(_message.Message):
         resume_sequence: _builtins.bool = ...,
         topic_id: _builtins.int = ...,
         check_records: _builtins.bool = ...,
+        delays_ms: _abc.Iterable[_builtins.int] | None = ...,
+        parts: _abc.Iterable[Global___ProducePart] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "check_records", b"check_records", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "check_records", b"check_records", "delays_ms", b"delays_ms", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "parts", b"parts", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -244,6 +264,31 @@ class ProduceRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
 
 Global___ProduceRequest: _TypeAlias = ProduceRequest  # noqa: Y015
+
+@_typing.final
+class ProducePart(_message.Message):
+    """The message id and the plain records of one request. Both are required."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    RECORD_SET_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    @_builtins.property
+    def record_set(self) -> _types_pb2.RecordSet: ...
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        record_set: _types_pb2.RecordSet | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record_set", b"record_set"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "record_set", b"record_set"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProducePart: _TypeAlias = ProducePart  # noqa: Y015
 
 @_typing.final
 class ProduceResponse(_message.Message):

@@ -584,6 +584,7 @@ class PublishRequest(_message.Message):
     PARTITION_KEY_FIELD_NUMBER: _builtins.int
     MIN_METADATA_VERSION_FIELD_NUMBER: _builtins.int
     ALWAYS_RETURN_RESULTS_FIELD_NUMBER: _builtins.int
+    DELAYS_MS_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     routing_key: _builtins.str
     """The routing key, at most 255 bytes. It is not stored with the records. To show it to consumers,
@@ -625,6 +626,10 @@ class PublishRequest(_message.Message):
     def timeout(self) -> _duration_pb2.Duration:
         """The timeout for each topic, as in ProduceRequest. Topics are written concurrently."""
 
+    @_builtins.property
+    def delays_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ProduceRequest."""
+
     def __init__(
         self,
         *,
@@ -640,10 +645,11 @@ class PublishRequest(_message.Message):
         partition_key: _builtins.bytes | None = ...,
         min_metadata_version: _builtins.int = ...,
         always_return_results: _builtins.bool = ...,
+        delays_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "batch", b"batch", "partition_key", b"partition_key", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "acks", b"acks", "always_return_results", b"always_return_results", "batch", b"batch", "exchange", b"exchange", "headers", b"headers", "mandatory", b"mandatory", "message_id", b"message_id", "min_metadata_version", b"min_metadata_version", "partition_key", b"partition_key", "records", b"records", "routing_key", b"routing_key", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key", "acks", b"acks", "always_return_results", b"always_return_results", "batch", b"batch", "delays_ms", b"delays_ms", "exchange", b"exchange", "headers", b"headers", "mandatory", b"mandatory", "message_id", b"message_id", "min_metadata_version", b"min_metadata_version", "partition_key", b"partition_key", "records", b"records", "routing_key", b"routing_key", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition_key: _TypeAlias = _typing.Literal["partition_key"]  # noqa: Y015
     _WhichOneofArgType__partition_key: _TypeAlias = _typing.Literal["_partition_key", b"_partition_key"]  # noqa: Y015
@@ -716,3 +722,115 @@ class PublishResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PublishResponse: _TypeAlias = PublishResponse  # noqa: Y015
+
+@_typing.final
+class PublishManyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishManyItem]:
+        """1 to 128 requests. Those with plain records and a message id can share log entries, unless they
+        have `delays_ms` or a `timeout` of their own.
+        """
+
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
+        """The deadline of each request, as if it were a call. The default and the maximum is 300 s."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___PublishManyItem] | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PublishManyRequest: _TypeAlias = PublishManyRequest  # noqa: Y015
+
+@_typing.final
+class PublishManyItem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUBLISH_FIELD_NUMBER: _builtins.int
+    PRODUCE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def publish(self) -> Global___PublishRequest: ...
+    @_builtins.property
+    def produce(self) -> _broker_pb2.ProduceRequest: ...
+    def __init__(
+        self,
+        *,
+        publish: Global___PublishRequest | None = ...,
+        produce: _broker_pb2.ProduceRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["produce", b"produce", "publish", b"publish", "request", b"request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["produce", b"produce", "publish", b"publish", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "produce"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___PublishManyItem: _TypeAlias = PublishManyItem  # noqa: Y015
+
+@_typing.final
+class PublishManyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishManyResult]:
+        """Results that have not been sent before, in any order."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___PublishManyResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PublishManyResponse: _TypeAlias = PublishManyResponse  # noqa: Y015
+
+@_typing.final
+class PublishManyResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    PUBLISHED_FIELD_NUMBER: _builtins.int
+    PRODUCED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    """The zero-based index of the request in `items`."""
+    @_builtins.property
+    def published(self) -> Global___PublishResponse: ...
+    @_builtins.property
+    def produced(self) -> _broker_pb2.ProduceResponse: ...
+    @_builtins.property
+    def error(self) -> _types_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        position: _builtins.int = ...,
+        published: Global___PublishResponse | None = ...,
+        produced: _broker_pb2.ProduceResponse | None = ...,
+        error: _types_pb2.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "produced", b"produced", "published", b"published", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "position", b"position", "produced", b"produced", "published", b"published", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["published", "produced", "error"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___PublishManyResult: _TypeAlias = PublishManyResult  # noqa: Y015

@@ -71,6 +71,11 @@ class ExchangesStub:
                 request_serializer=raftmq_dot_v1_dot_exchanges__pb2.PublishRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_exchanges__pb2.PublishResponse.FromString,
                 _registered_method=True)
+        self.PublishMany = channel.stream_stream(
+                '/raftmq.v1.Exchanges/PublishMany',
+                request_serializer=raftmq_dot_v1_dot_exchanges__pb2.PublishManyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_exchanges__pb2.PublishManyResponse.FromString,
+                _registered_method=True)
 
 
 class ExchangesServicer:
@@ -132,6 +137,16 @@ class ExchangesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PublishMany(self, request_iterator, context):
+        """Handles several Publish and Produce requests at once, which costs much less than a call for
+        each. The client sends one message, and the stream ends when every request has its result.
+        Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+        does not delay the results of the others. They are appended in no particular order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ExchangesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -169,6 +184,11 @@ def add_ExchangesServicer_to_server(servicer, server):
                     servicer.Publish,
                     request_deserializer=raftmq_dot_v1_dot_exchanges__pb2.PublishRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_exchanges__pb2.PublishResponse.SerializeToString,
+            ),
+            'PublishMany': grpc.stream_stream_rpc_method_handler(
+                    servicer.PublishMany,
+                    request_deserializer=raftmq_dot_v1_dot_exchanges__pb2.PublishManyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_exchanges__pb2.PublishManyResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -362,6 +382,33 @@ class Exchanges:
             '/raftmq.v1.Exchanges/Publish',
             raftmq_dot_v1_dot_exchanges__pb2.PublishRequest.SerializeToString,
             raftmq_dot_v1_dot_exchanges__pb2.PublishResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PublishMany(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftmq.v1.Exchanges/PublishMany',
+            raftmq_dot_v1_dot_exchanges__pb2.PublishManyRequest.SerializeToString,
+            raftmq_dot_v1_dot_exchanges__pb2.PublishManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -58,6 +58,12 @@ class ExchangesStub:
     the call fails with the error of one of them. Retrying with the same `message_id` completes what
     is missing without duplicates. Any node routes, using its own copy of the bindings.
     """
+    PublishMany: _grpc.StreamStreamMultiCallable[_exchanges_pb2.PublishManyRequest, _exchanges_pb2.PublishManyResponse]
+    """Handles several Publish and Produce requests at once, which costs much less than a call for
+    each. The client sends one message, and the stream ends when every request has its result.
+    Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+    does not delay the results of the others. They are appended in no particular order.
+    """
 
 @_typing.type_check_only
 class ExchangesAsyncStub(ExchangesStub):
@@ -88,6 +94,12 @@ class ExchangesAsyncStub(ExchangesStub):
     topic succeeds or fails independently and has its own result. If no topic takes any record,
     the call fails with the error of one of them. Retrying with the same `message_id` completes what
     is missing without duplicates. Any node routes, using its own copy of the bindings.
+    """
+    PublishMany: _aio.StreamStreamMultiCallable[_exchanges_pb2.PublishManyRequest, _exchanges_pb2.PublishManyResponse]  # type: ignore[assignment]
+    """Handles several Publish and Produce requests at once, which costs much less than a call for
+    each. The client sends one message, and the stream ends when every request has its result.
+    Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+    does not delay the results of the others. They are appended in no particular order.
     """
 
 class ExchangesServicer(metaclass=_abc_1.ABCMeta):
@@ -158,6 +170,18 @@ class ExchangesServicer(metaclass=_abc_1.ABCMeta):
         topic succeeds or fails independently and has its own result. If no topic takes any record,
         the call fails with the error of one of them. Retrying with the same `message_id` completes what
         is missing without duplicates. Any node routes, using its own copy of the bindings.
+        """
+
+    @_abc_1.abstractmethod
+    def PublishMany(
+        self,
+        request_iterator: _MaybeAsyncIterator[_exchanges_pb2.PublishManyRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_exchanges_pb2.PublishManyResponse], _abc.AsyncIterator[_exchanges_pb2.PublishManyResponse]]:
+        """Handles several Publish and Produce requests at once, which costs much less than a call for
+        each. The client sends one message, and the stream ends when every request has its result.
+        Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+        does not delay the results of the others. They are appended in no particular order.
         """
 
 def add_ExchangesServicer_to_server(servicer: ExchangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -924,6 +924,7 @@ class AckAndPublishRequest(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     ACKS_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
+    DELAYS_MS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     acks: _types_pb2.Acks.ValueType
@@ -950,6 +951,10 @@ class AckAndPublishRequest(_message.Message):
         queueing with producers for capacity. Leases are not extended meanwhile.
         """
 
+    @_builtins.property
+    def delays_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ProduceRequest, so that the request can be repeated with a later `deliver_at_ms`."""
+
     def __init__(
         self,
         *,
@@ -960,10 +965,11 @@ class AckAndPublishRequest(_message.Message):
         records: _abc.Iterable[_types_pb2.Record] | None = ...,
         acks: _types_pb2.Acks.ValueType = ...,
         timeout: _duration_pb2.Duration | None = ...,
+        delays_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acks", b"acks", "group", b"group", "processed_keys", b"processed_keys", "records", b"records", "timeout", b"timeout", "tokens", b"tokens", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acks", b"acks", "delays_ms", b"delays_ms", "group", b"group", "processed_keys", b"processed_keys", "records", b"records", "timeout", b"timeout", "tokens", b"tokens", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

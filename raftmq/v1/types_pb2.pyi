@@ -362,9 +362,9 @@ class Record(_message.Message):
     deliver_at_ms: _builtins.int
     """These three fields are for queues. The message is not delivered before `deliver_at_ms` or after
     `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
-    like seconds are rejected. `priority` is 0 to 255. Higher priorities are delivered first among
-    a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not flag
-    priorities. Before cluster version 13, priorities above 9 count as 9.
+    like seconds or durations are rejected. `priority` is 0 to 255. Higher priorities are delivered
+    first among a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not
+    flag priorities. Before cluster version 13, priorities above 9 count as 9.
     """
     expires_at_ms: _builtins.int
     priority: _builtins.int
@@ -648,9 +648,9 @@ class Receipt(_message.Message):
 
     @_builtins.property
     def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordPlace]:
-        """With `record_ids`, one entry per record. The fields above then describe the newly appended
-        records. If there were none, `duplicate` is set, `count` is 0, and the rest describes the
-        newest original.
+        """With `record_ids`, one entry per record, and with `parts`, one per part. The fields above then
+        describe the newly appended records. If there were none, `duplicate` is set, `count` is 0, and
+        the rest describes the newest original.
         """
 
     def __init__(
@@ -683,27 +683,34 @@ Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
 
 @_typing.final
 class RecordPlace(_message.Message):
-    """The location of the record with a given id."""
+    """The location of the record with a given id, or of the first record of a part."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     OFFSET_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
     APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    LOG_INDEX_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     duplicate: _builtins.bool
     """An earlier record has this id, and `offset` refers to that one."""
     append_time_ms: _builtins.int
+    leader_epoch: _builtins.int
+    """For a part that is a duplicate, these two fields of the original's receipt."""
+    log_index: _builtins.int
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         duplicate: _builtins.bool = ...,
         append_time_ms: _builtins.int = ...,
+        leader_epoch: _builtins.int = ...,
+        log_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "duplicate", b"duplicate", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "duplicate", b"duplicate", "leader_epoch", b"leader_epoch", "log_index", b"log_index", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -487,6 +487,38 @@ class BatchRecordIds(_message.Message):
 Global___BatchRecordIds: _TypeAlias = BatchRecordIds  # noqa: Y015
 
 @_typing.final
+class BatchParts(_message.Message):
+    """Appended to the serialised BatchHeader of a stored batch of version 6, from cluster version 17 on: the message id, the
+    number of records and the CRC-32C of each part. Never taken from a client, never given to one.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_IDS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    CRC32CS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def crc32cs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        message_ids: _abc.Iterable[_builtins.str] | None = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        crc32cs: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "crc32cs", b"crc32cs", "message_ids", b"message_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchParts: _TypeAlias = BatchParts  # noqa: Y015
+
+@_typing.final
 class AppliedRow(_message.Message):
     """Value of a partition's "applied" row in the `state` family."""
 
