@@ -84,7 +84,8 @@ VERSION_FEATURES = {
     16: "share groups that only read their topics and expire, assignors that a group's members vote for, changing a "
     "topic's replication factor",
     17: "durable auto-delete queues, message ids that last for their whole window, default retention for queues, "
-    "permissions and deletions that the cluster remembers, a separate key for sessions",
+    "permissions and deletions that the cluster remembers, a separate key for sessions, log entries that "
+    "publishes share, delayed messages that can be sent again",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -158,6 +159,8 @@ WHOLE_LOGS = 17  # groups follow ``queues.settings.WHOLE_LOG_RULES``, and a seek
 WHOLE_WINDOWS = 17  # leaders may propose deduplication windows whose count limits only generated ids
 PAUSED_EXPIRY = 17  # a restore may stop the expiry times of enqueued messages until their partition has a leader
 DURABLE_AUTO_DELETE = 17  # durable AMQP queues may be auto-delete queues, which older nodes would never delete
+BATCH_PARTS = 17  # leaders may append batches of ``records.batch.PARTS_VERSION``
+REPEATABLE_DELAYS = 17  # leaders count delays from the append, and older ones would reject a retry of such a batch
 NESTED_DELAYS = 17  # a held AMQP message may name the delayed exchanges that it reached through other exchanges
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024

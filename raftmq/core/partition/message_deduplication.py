@@ -22,6 +22,8 @@ A batch may instead have an id for each record (``records.deduplication_ids``). 
 window, as a batch of one record. Their content is not compared: the first record with an id wins, and later ones are
 left out.
 
+A batch may also consist of parts (``records.batch_parts``). Each is remembered and compared as a batch of its own.
+
 A purge can make the partition forget the ids of the records before an offset, so that they may be sent again. Only that
 offset is stored, and the entries leave the window as usual. The ids of whole batches are not affected. The offset only
 grows, and the leader uses its applied value, so an id that is new to the leader is also new to every replica that
@@ -39,9 +41,9 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, takewhile
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import LogIndex, ProducerId
+from raftmq.common.ids import LogIndex, Offset, ProducerId
 from raftmq.core.partition.message_id_pages import PAGE_IDS, IdPages
-from raftmq.core.partition.named_batch import DeduplicationEntry
+from raftmq.core.partition.named_batch import DeduplicationEntry, PlacedPart
 from raftmq.core.partition.producer_state import (
     APPEND,
     Decision,
@@ -52,7 +54,7 @@ from raftmq.core.partition.producer_state import (
     ProducerTable,
     SentBatch,
 )
-from raftmq.core.records.batch import GENERATED_ID_PREFIX
+from raftmq.core.records.batch import GENERATED_ID_PREFIX, BatchPart
 from raftmq.errors import InvalidArgument
 
 
@@ -78,6 +80,16 @@ class Window:
         """Return whether a new batch with this id belongs in the table of generated ids."""
         return self.counts_only_generated and message_id.startswith(GENERATED_ID_PREFIX)
 
+    def place_parts(self, parts: Sequence[BatchPart], offset: Offset) -> tuple[list[PlacedPart], list[PlacedPart]]:
+        """Give offsets to the parts of a batch that begins at `offset`. Return those for the main table, and those for
+        the table of generated ids.
+        """
+        tables: tuple[list[PlacedPart], list[PlacedPart]] = [], []
+        for part in parts:
+            tables[self.keeps_apart(part.message_id)].append((part, offset))
+            offset = Offset(offset + part.count)
+        return tables
+
 
 GENERATED_FROM = 1 << 47
 """The number of the first id in the table of generated ids, so that the rows of the two tables have different keys."""
@@ -93,7 +105,7 @@ class _MessageIds(ABC):
     def original(self, message_id: str, log_tick: int) -> DeduplicationEntry | None:
         """Return the first batch with this message id, or None if the window has none at the time `log_tick`."""
 
-    def find(self, batch: SentBatch, log_tick: int) -> DeduplicationEntry | None:
+    def find(self, batch: SentBatch | BatchPart, log_tick: int) -> DeduplicationEntry | None:
         """Return the earlier batch that `batch` is a retry of, or None if its message id is new. `log_tick` is that of
         the entry that carries the batch.
 
@@ -182,6 +194,10 @@ class MessageIdTable(_MessageIds):
     def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[DeduplicationEntry]:
         """Remember the ids of new records that were appended."""
         return [self._add(named) for named in DeduplicationEntry.of_records(self.total, ids, placement)]
+
+    def remember_parts(self, parts: Sequence[PlacedPart], placement: LogPosition) -> list[DeduplicationEntry]:
+        """Remember the ids of new parts that were appended."""
+        return [self._add(named) for named in DeduplicationEntry.of_parts(self.total, parts, placement)]
 
     def _add(self, named: DeduplicationEntry) -> DeduplicationEntry:
         replaced = self._batches.get(named.message_id)
@@ -290,6 +306,11 @@ class MessageIdOverlay(_MessageIds):
         """Remember the per-record ids of a newly proposed batch and its log position, so that a retry is recognized."""
         self._note_proposed_ids(DeduplicationEntry.of_records(self._total, ids, placement), placement.index)
 
+    def note_parts(self, parts: Sequence[PlacedPart], placement: LogPosition) -> None:
+        """Remember the ids of newly proposed parts and their log position, so that a retry is recognized."""
+        if parts:
+            self._note_proposed_ids(DeduplicationEntry.of_parts(self._total, parts, placement), placement.index)
+
     def _note_proposed_ids(self, named: Sequence[DeduplicationEntry], index: LogIndex) -> None:
         self._add_pending_proposals(index, *named)
         self._batches.update((batch.message_id, batch) for batch in named)
@@ -353,12 +374,24 @@ class DeduplicationOverlay:
         OutOfOrderSequence, UnknownProducer, InvalidArgument or NotReady if it must be rejected.
         """
         if batch.message_id:
-            original = self._message_ids.find(batch, log_tick) or self._generated_ids.find(batch, log_tick)
-            if original is not None:
+            if (original := self.find(batch, log_tick)) is not None:
                 return Duplicate(original)
             if not batch.transaction:
                 return APPEND
         return self._producers.decide(batch, log_tick)
+
+    def find(self, batch: SentBatch | BatchPart, log_tick: int) -> DeduplicationEntry | None:
+        """Return the original of a batch or part. Raises InvalidArgument if other records have its message id."""
+        return self._message_ids.find(batch, log_tick) or self._generated_ids.find(batch, log_tick)
+
+    def original(self, message_id: str, log_tick: int) -> DeduplicationEntry | None:
+        """Return the batch or part that has this message id, whatever its records."""
+        return self._message_ids.original(message_id, log_tick) or self._generated_ids.original(message_id, log_tick)
+
+    def note_parts(self, parts: Sequence[BatchPart], placement: LogPosition) -> None:
+        chosen, generated = self.window.place_parts(parts, placement.base_offset)
+        self._message_ids.note_parts(chosen, placement)
+        self._generated_ids.note_parts(generated, placement)
 
     def note_proposed_batch(self, batch: SentBatch, placement: LogPosition) -> None:
         if batch.message_id:

@@ -13,6 +13,7 @@ import struct
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import repeat
 from operator import and_, attrgetter, delitem, sub
@@ -49,7 +50,9 @@ class _Page(NamedTuple):
     last_tick: int
 
 
+@lru_cache(maxsize=4 * PAGE_IDS)
 def _digest(message_id: str) -> bytes:
+    """Hash an id. A new one is looked up and then paged, and a publish has the same id in each of its topics."""
     return blake2b(message_id.encode(), digest_size=_DIGEST).digest()
 
 

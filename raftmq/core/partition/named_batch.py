@@ -8,7 +8,11 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset, Term, WallMs
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.core.partition.producer_state import LogPosition, SentBatch
+from raftmq.core.records.batch import BatchPart
 from raftmq.internal.v1 import storage_pb2
+
+PlacedPart = tuple[BatchPart, Offset]
+"""A part of a batch, and the offset of its first record."""
 
 
 @frozen
@@ -48,6 +52,14 @@ class DeduplicationEntry:
         first = placement.base_offset
         rest = (placement.index, placement.term, placement.wall_ms, placement.log_tick)
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
+
+    @classmethod
+    def of_parts(cls, number: int, parts: Sequence[PlacedPart], placement: LogPosition) -> list[DeduplicationEntry]:
+        """Create a deduplication entry for each of `parts`, with sequence numbers starting at `number`."""
+        rest = (placement.index, placement.term, placement.wall_ms, placement.log_tick)
+        return [
+            cls(at, name, count, crc, offset, *rest) for at, ((name, count, crc), offset) in enumerate(parts, number)
+        ]
 
     def encode(self) -> bytes:
         """Serialise this deduplication entry as the protobuf message ``MessageIdRow``. Its storage key is `number`."""

@@ -61,12 +61,14 @@ from raftmq.core.records.batch import (
     FLAG_TRANSACTIONAL,
     FLAG_UNNUMBERED,
     MIRRORED_VERSION,
+    PARTS_VERSION,
     RECORD_IDS_VERSION,
     TRANSACTION_VERSION,
     VERDICTS_VERSION,
     SequenceCheckMode,
     message_id_of,
 )
+from raftmq.core.records.batch_parts import read_parts
 from raftmq.core.records.deduplication_ids import read_record_ids
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.manifest import Manifest, RemoteSegment
@@ -421,6 +423,8 @@ class PartitionMachine(StateMachine):
         settles = self._check_settlements(entry) if entry.version == VERDICTS_VERSION else ()
         if entry.version == RECORD_IDS_VERSION:
             self._remember_record_ids(batch, entry)
+        elif entry.version == PARTS_VERSION:
+            self._remember_parts(batch, entry)
         elif batch.producer_id or batch.message_id or batch.transaction:
             self._record_for_deduplication(batch, entry)
         if settles:
@@ -521,6 +525,26 @@ class PartitionMachine(StateMachine):
                 )
         self._forget_expired_message_ids(entry.log_tick)
         self._store_new_ids(self.message_ids, self.message_ids.remember_records(ids, _log_position_of(entry)))
+
+    def _remember_parts(self, batch: _DeduplicationFields, entry: LogEntry) -> None:
+        """Record the message ids of a batch's parts, after verifying that the leader left out duplicates."""
+        try:
+            parts = read_parts(entry.inline, entry.count)
+        except ValueError as error:
+            raise poison_entry_error(entry, f"holds {error}") from None
+        if batch.producer_id or batch.message_id:
+            raise poison_entry_error(entry, f"has parts, so it must not also have a producer id or message id: {batch}")
+        for table in self.id_tables:
+            for part in parts:
+                if table.original(part.message_id, entry.log_tick) is not None:
+                    raise poison_entry_error(
+                        entry, f"holds a duplicate part {part.message_id!r}, which the leader should have left out"
+                    )
+        self._forget_expired_message_ids(entry.log_tick)
+        placement = _log_position_of(entry)
+        placed = self.message_ids.window.place_parts(parts, entry.base_offset)
+        for table, new in zip(self.id_tables, placed, strict=True):
+            self._store_new_ids(table, table.remember_parts(new, placement))
 
     def _store_new_ids(self, ids: MessageIdTable, new: Sequence[DeduplicationEntry]) -> None:
         """Give the newest ids of a table rows, and fill the pages that they complete. Older ids are left to
@@ -686,9 +710,9 @@ def _log_position_of(entry: LogEntry) -> LogPosition:
 
 
 def _read_batch(entry: LogEntry) -> _DeduplicationFields:
-    if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
+    if not BATCH_VERSION <= entry.version <= PARTS_VERSION:
         raise poison_entry_error(
-            entry, f"holds a batch of version {entry.version}, but this node supports only up to {MIRRORED_VERSION}"
+            entry, f"holds a batch of version {entry.version}, but this node supports only up to {PARTS_VERSION}"
         )
     try:
         header = types_pb2.BatchHeader.FromString(entry.inline)

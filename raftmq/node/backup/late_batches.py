@@ -25,6 +25,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import (
     BATCH_VERSION,
+    PARTS_VERSION,
     PRODUCER_ID_MAX,
     RAW_SIZE_MAX,
     RECORD_IDS_VERSION,
@@ -46,7 +47,8 @@ FILLER_RECORDS_MAX = 10_000
 
 def is_plain_batch(entry: LogEntry) -> bool:
     """Return whether the entry holds records that neither a transaction nor a mirror has written."""
-    return entry.kind is EntryKind.DATA and entry.version in (BATCH_VERSION, VERDICTS_VERSION, RECORD_IDS_VERSION)
+    versions = BATCH_VERSION, VERDICTS_VERSION, RECORD_IDS_VERSION, PARTS_VERSION
+    return entry.kind is EntryKind.DATA and entry.version in versions
 
 
 def append_late_batches(machine: PartitionMachine, chain: bytes, batches: Iterable[LogEntry]) -> Iterator[LogEntry]:
@@ -99,7 +101,7 @@ def _restored_header(batch: LogEntry, *, keeps_ids: bool) -> tuple[int, bytes]:
     """Return the version and header of a late batch, without the acknowledgements that were stored with it, and without
     its producer, whose id a restored cluster rejects anyway.
     """
-    if keeps_ids and batch.version == RECORD_IDS_VERSION:
+    if keeps_ids and batch.version in (RECORD_IDS_VERSION, PARTS_VERSION):
         return batch.version, batch.inline
     header = types_pb2.BatchHeader.FromString(batch.inline)
     header.producer_id = header.producer_epoch = header.first_sequence = 0

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.feature_gates import KAFKA_SEQUENCES, RECORD_IDS
+from raftmq.core.metadata.feature_gates import BATCH_PARTS, KAFKA_SEQUENCES, RECORD_IDS, REPEATABLE_DELAYS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_BYTES,
@@ -37,8 +37,10 @@ from raftmq.core.records.batch import (
     partition_for_key,
     plain_records,
 )
+from raftmq.core.records.batch_parts import build_batch_of_parts
 from raftmq.core.records.column_decoder import check_batch_has_keys
 from raftmq.core.records.deduplication_ids import build_batch_with_ids, check_record_ids
+from raftmq.core.records.delays import check_delays
 from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.batch_checker import BatchChecker
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
@@ -105,6 +107,8 @@ class ProduceMethod:
         timeout_ms = self._read_timeout_ms(request)
         if request.record_ids:
             self._view.expect_cluster_version(RECORD_IDS)
+        elif request.parts:
+            self._view.expect_cluster_version(BATCH_PARTS, "parts")
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
             return LeaderTarget(partition.group, timeout_ms, request.no_forward)
@@ -193,7 +197,8 @@ class ProduceMethod:
         partition = self._view.partition(topic, request.partition)
         records: PlainRecords | CheckedBatch | None = _batchable_records(request, limits)
         if records is None:
-            records = _checked_batch_of(request, topic)
+            records = _batch_of_parts(request, topic, limits) if request.parts else _checked_batch_of(request, topic)
+            records = with_delays(records, request.delays_ms, self._view.image.cluster_version)
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
                 cluster_version = self._view.image.cluster_version
                 records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
@@ -283,6 +288,7 @@ class ProduceMethod:
                 acks=request.acks,
                 no_forward=request.no_forward,
                 message_id=request.message_id,
+                delays_ms=[request.delays_ms[position] for position in positions] if request.delays_ms else (),
                 transaction=request.transaction if request.HasField("transaction") else None,
             )
             if request.HasField("timeout"):
@@ -293,7 +299,10 @@ class ProduceMethod:
 
 
 def _check_request_fields(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None:
-    if request.HasField("batch"):
+    check_delays(request.delays_ms, request.records)
+    if request.parts:
+        _check_part_usage(request)
+    elif request.HasField("batch"):
         if request.records:
             raise InvalidArgument("a request must have either a batch or plain records, not both", field="records")
         if request.message_id:
@@ -321,6 +330,18 @@ def _check_request_fields(request: broker_pb2.ProduceRequest, topic: TopicRecord
         )
     if not topic.settings.deletes:
         check_batch_has_keys(request.records, "records")
+
+
+def _check_part_usage(request: broker_pb2.ProduceRequest) -> None:
+    if not request.HasField("partition"):
+        raise InvalidArgument(
+            "a partition is required with parts, because deduplication is per partition", field="partition"
+        )
+    has_options = request.HasField("batch") or request.HasField("expected_offset") or request.HasField("transaction")
+    if has_options or request.records or request.message_id or request.record_ids:
+        raise InvalidArgument(
+            "parts cannot be combined with other records or ids, an expected offset or a transaction", field="parts"
+        )
 
 
 def _check_record_id_usage(request: broker_pb2.ProduceRequest) -> None:
@@ -371,6 +392,25 @@ def with_kafka_sequences(batch: CheckedBatch, cluster_version: int, *, resumes: 
     return replace(batch, sequencing=SequenceCheckMode.RESUMING if resumes else SequenceCheckMode.WRAPPING)
 
 
+def with_delays(batch: CheckedBatch, delays_ms: Sequence[int], cluster_version: int) -> CheckedBatch:
+    """Let the leader count the validated delays of a batch with a message id, if the cluster version allows that."""
+    if not (delays_ms and batch.message_id) or cluster_version < REPEATABLE_DELAYS:
+        return batch
+    return replace(batch, delays_ms=tuple(delays_ms))
+
+
+def _batch_of_parts(request: broker_pb2.ProduceRequest, topic: TopicRecord, limits: TopicLimits) -> CheckedBatch:
+    if limits.is_bounded:
+        raise PreconditionFailed(
+            f"topic {topic.name} has a backlog limit, which admits requests one by one: send each part alone",
+            field="parts",
+        )
+    batch = build_batch_of_parts(request.parts, limits.max_batch_bytes)
+    if not topic.settings.deletes:
+        check_batch_has_keys(types_pb2.RecordSet.FromString(batch.payload).records, "parts.records")
+    return batch
+
+
 def _checked_batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> CheckedBatch:
     transaction = request.transaction if request.HasField("transaction") else None
     if request.HasField("batch"):
@@ -415,6 +455,8 @@ def build_receipt(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types
         sync_us=ack.sync_ms * 1000,
         replication_us=ack.replication_ms * 1000,
     )
-    for offset, is_duplicate, wall_ms in ack.places:
-        receipt.places.add(offset=offset, duplicate=is_duplicate, append_time_ms=wall_ms)
+    for offset, is_duplicate, wall_ms, term, index in ack.places:
+        receipt.places.add(
+            offset=offset, duplicate=is_duplicate, append_time_ms=wall_ms, leader_epoch=term, log_index=index
+        )
     return receipt

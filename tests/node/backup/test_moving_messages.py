@@ -20,6 +20,7 @@ from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import VERDICTS_VERSION, check_batch, make_batch
+from raftmq.core.records.batch_parts import build_batch_of_parts
 from raftmq.core.records.deduplication_ids import build_batch_with_ids
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import UnknownPartition
@@ -27,7 +28,7 @@ from raftmq.node.backup.backup_reader import check, open_backup, read_late_batch
 from raftmq.node.backup.job import PASSES_MAX, BackupJob
 from raftmq.node.backup.late_batches import FILLER
 from raftmq.settings import QueueSettings as GroupSettings
-from raftmq.v1 import types_pb2
+from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.backup.cluster import MetadataWriter, config, created, registered, restored
 from tests.node.backup.transacting import COORDINATORS, JOBS, QUEUE, SECRET, Log, TransactingCluster, batch_of
 
@@ -195,6 +196,8 @@ async def test_late_batches_keep_their_offsets_and_ids_but_no_producer_or_acknow
             self.write(row, JOBS, "undecided too")
             log.command(DeduplicationWindowCommand(Window(1, 1_000)))
             log.append(build_batch_with_ids([types_pb2.Record()] * 2, ["a", "b"], 2**20))
+            parts = [broker_pb2.ProducePart(message_id=name, record_set={"records": [{}]}) for name in "cd"]
+            log.append(build_batch_of_parts(parts, 2**20))
             log.append(batch_of("output"))
 
     cluster = Late()
@@ -205,7 +208,7 @@ async def test_late_batches_keep_their_offsets_and_ids_but_no_producer_or_acknow
     for entry in [*cluster.logs[JOBS].entries[: held.tail.last_index], *read_late_batches(tmp_path, held)]:
         machine.apply(entry)
     assert machine.next_offset == cluster.logs[JOBS].machine.next_offset
-    assert [entry.message_id for entry in machine.message_ids] == ["output", "a", "b"]
+    assert [entry.message_id for entry in machine.message_ids] == ["output", "a", "b", "c", "d"]
     assert [producer_id for producer_id, _ in machine.producers] == [FILLER]
     assert machine.last_stable_offset == machine.next_offset
     assert 0 in machine.queues.groups[QUEUE].open

@@ -27,6 +27,7 @@ from raftmq.core.metadata.feature_gates import WHOLE_WINDOWS
 from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
 from raftmq.core.records.batch import CheckedBatch, check_batch, generated_id, make_batch
 from raftmq.core.records.column_decoder import check_batch_has_keys
+from raftmq.core.records.delays import check_delays
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers, partial_results
@@ -38,7 +39,7 @@ from raftmq.node.broker.dispatch.request_validation import (
     read_duration_ms,
 )
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, build_receipt
+from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, build_receipt, with_delays
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import (
@@ -302,7 +303,9 @@ def _build_publish_batch(
     if cluster_version >= WHOLE_WINDOWS:  # before, the next leader may run a release that would not find the id
         message_id = generated_id(message_id)
     batch = make_batch(request.records, message_id=message_id)
-    return check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")
+    check_delays(request.delays_ms, request.records)
+    checked = check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")
+    return with_delays(checked, request.delays_ms, cluster_version)
 
 
 def _publish_timeout_ms(request: queue_pb2.AckAndPublishRequest) -> int:

@@ -43,13 +43,16 @@ class Acks(IntEnum):
 
 
 class RecordPlacement(NamedTuple):
-    """The result for one record with a deduplication id: its offset and append time, or those of the original if it is
-    a duplicate.
+    """The result for one record or part with a deduplication id: its offset and append time, or those of the original
+    if it is a duplicate.
     """
 
     offset: Offset
     is_duplicate: bool
     wall_ms: int
+    term: int = 0
+    log_index: int = 0
+    """This field and the one before it are set only for a duplicate part."""
 
 
 @frozen
@@ -67,7 +70,7 @@ class Ack:
     sync_ms: int
     replication_ms: int
     places: Sequence[RecordPlacement] = ()
-    """For a batch with record ids, one place per record sent. `count` includes only the appended records."""
+    """One place for each record id or part that was sent. `count` includes only the appended records."""
 
 
 @dataclass(slots=True)

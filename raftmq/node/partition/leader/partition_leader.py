@@ -31,12 +31,15 @@ from raftmq.core.records.batch import (
     BATCH_VERSION,
     MIRRORED_VERSION,
     VERDICTS_VERSION,
+    BatchPart,
     CheckedBatch,
     PlainRecords,
     merge_records,
     transaction_marker,
 )
+from raftmq.core.records.batch_parts import select_parts
 from raftmq.core.records.deduplication_ids import select_records
+from raftmq.core.records.delays import with_delivery_times
 from raftmq.errors import (
     InvalidArgument,
     LeaseExpired,
@@ -169,6 +172,20 @@ def _assign_positions(
     return places
 
 
+def _place_parts(
+    parts: Sequence[BatchPart], originals: Sequence[DeduplicationEntry | None], offset: Offset, wall_ms: int
+) -> list[RecordPlacement]:
+    """Return the place of each part. New parts follow each other from `offset` on."""
+    places: list[RecordPlacement] = []
+    for part, known in zip(parts, originals, strict=True):
+        if known is None:
+            places.append(RecordPlacement(offset, False, wall_ms))
+            offset = Offset(offset + part.count)
+        else:
+            places.append(RecordPlacement(known.base_offset, True, known.wall_ms, known.term, known.log_index))
+    return places
+
+
 _REPLICATED = Acks.ALL, Acks.QUORUM
 TRIM_BYTES_MAX = 256  # an upper bound on the size of a trim entry
 ADMISSION_TICKS = 16
@@ -251,9 +268,11 @@ class PartitionLeader(Leadership):
         if self.accumulator.deadline is not None:
             self.flush(now, wall_ms)  # records that came before this batch go before it
         stamp = self.group.stamp(now, wall_ms)
-        if batch.record_ids:
+        if batch.record_ids or batch.parts:
             self._append_deduplicated(append, batch, now, stamp, room)
             return
+        if batch.delays_ms:
+            batch = self._resolve_delays(batch, stamp)
         try:
             decision = self._producer_state_overlay.decide(batch, stamp.log_tick)
         except (OutOfOrderSequence, UnknownProducer) as error:
@@ -285,33 +304,51 @@ class PartitionLeader(Leadership):
         )
         self._await_ack(self._pending_ack(append, index, offset, now, stamp.wall_ms), now)
 
+    def _resolve_delays(self, batch: CheckedBatch, stamp: Stamp) -> CheckedBatch:
+        """Count a batch's delays from `stamp` or, if its message id is known, from the append of the original."""
+        original = self._producer_state_overlay.original(batch.message_id, stamp.log_tick)
+        if original is None:
+            return with_delivery_times(batch, stamp.wall_ms)
+        # The original has the client's own times if it was appended before the cluster version rose.
+        return batch if original.crc == batch.crc else with_delivery_times(batch, original.wall_ms)
+
+    def _find_originals(self, batch: CheckedBatch, log_tick: int) -> list[DeduplicationEntry | None]:
+        """Return the original of each part or record id. Raises InvalidArgument if other records have a part's id."""
+        overlay = self._producer_state_overlay
+        if batch.parts:
+            return [overlay.find(part, log_tick) for part in batch.parts]
+        return overlay.find_original_records(batch.record_ids, log_tick, batch.former_ids)
+
     def _append_deduplicated(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: Stamp, room: DepthContext | None
     ) -> None:
-        """Append a batch whose records have deduplication ids, leaving out the duplicates.
+        """Append a batch whose records or parts have deduplication ids, leaving out the duplicates.
 
         The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
         one entry: its own or that of the newest original.
         """
-        originals = self._producer_state_overlay.find_original_records(
-            batch.record_ids, stamp.log_tick, batch.former_ids
-        )
+        originals = self._find_originals(batch, stamp.log_tick)
         offset = self.group.end_offset
-        places = _assign_positions(batch.record_ids, originals, offset, stamp.wall_ms)
-        if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
-            new = select_records(batch, positions)
-            index = self._propose_batch(new, room, self._settled_batches.build_proposal(new, stamp, ()))
-            self._producer_state_overlay.note_records(
-                new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
-            )
-            pending = self._pending_ack(append, index, offset, now, stamp.wall_ms)
+        if batch.parts:
+            places = _place_parts(batch.parts, originals, offset, stamp.wall_ms)
         else:
-            newest = max(filter(None, originals), key=lambda original: original.number)
+            places = _assign_positions(batch.record_ids, originals, offset, stamp.wall_ms)
+        if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
+            new = select_parts(batch, positions) if batch.parts else select_records(batch, positions)
+            index = self._propose_batch(new, room, self._settled_batches.build_proposal(new, stamp, ()))
+            placement = LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
+            if batch.parts:
+                self._producer_state_overlay.note_parts(new.parts, placement)
+            else:
+                self._producer_state_overlay.note_records(new.record_ids, placement)
+            pending = self._pending_ack(append, index, offset, now, stamp.wall_ms)
+            pending.count = new.count
+        else:
+            newest = max(filter(None, originals), key=lambda original: original.base_offset)
             pending = self._pending_ack(append, newest.log_index, newest.base_offset, now, newest.wall_ms)
             pending.term = newest.term
             pending.duplicate = True
-            pending.queue_ms = 0
-        pending.count = len(positions)
+            pending.queue_ms = pending.count = 0
         pending.places = places
         self._await_ack(pending, now)
 
@@ -406,18 +443,15 @@ class PartitionLeader(Leadership):
 
     def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
         """Return whether `batch` is a retry of a batch that was already appended."""
-        if not (batch.producer_id or batch.message_id or batch.record_ids):
+        if not (batch.producer_id or batch.message_id or batch.record_ids or batch.parts):
             return False
-        if batch.record_ids:
-            return all(
-                self._producer_state_overlay.find_original_records(
-                    batch.record_ids, self.group.stamp(now, wall_ms).log_tick, batch.former_ids
-                )
-            )
+        stamp = self.group.stamp(now, wall_ms)
         try:
-            return isinstance(
-                self._producer_state_overlay.decide(batch, self.group.stamp(now, wall_ms).log_tick), Duplicate
-            )
+            if batch.record_ids or batch.parts:
+                return all(self._find_originals(batch, stamp.log_tick))
+            if batch.delays_ms:
+                batch = self._resolve_delays(batch, stamp)
+            return isinstance(self._producer_state_overlay.decide(batch, stamp.log_tick), Duplicate)
         except RaftmqError:
             return False
 
@@ -436,7 +470,7 @@ class PartitionLeader(Leadership):
         producer_id = batch.producer_id or batch.transaction
         log_tick = self.group.stamp(now, wall_ms).log_tick
         is_new_producer = producer_id and self._producer_state_overlay.producer(producer_id, log_tick) is None
-        if is_new_producer or batch.message_id or batch.record_ids:
+        if is_new_producer or batch.message_id or batch.record_ids or batch.parts:
             return machine.memory_bytes
         return 0 if request.settled else machine.queues.memory_bytes
 
