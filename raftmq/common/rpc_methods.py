@@ -171,6 +171,9 @@ TRACE_ROUTE = Method(exchanges_pb2.TraceRouteRequest, exchanges_pb2.TraceRouteRe
     [_exchange(DESCRIBE)], reads=True)
 # Creating a binding already required WRITE on its topic.
 PUBLISH = Method(exchanges_pb2.PublishRequest, exchanges_pb2.PublishResponse, [_exchange(WRITE)], produces=True)
+# Each item is authorized as a Publish or a Produce.
+PUBLISH_MANY = StreamMethod(exchanges_pb2.PublishManyRequest, exchanges_pb2.PublishManyResponse,
+    _SIGNED_IN, per_message=(EXCHANGE, WRITE), produces=True)
 
 # -- Queue -------------------------------------------------------------------------------------------------------------
 

@@ -12,13 +12,15 @@ from raftmq.node.broker.cluster_operations import BackupService, OperationServic
 from raftmq.node.broker.cluster_service import ClusterService, NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, StreamHandler
-from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, RoutingCounts
+from raftmq.node.broker.exchanges import ExchangeService
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror.service import MirrorService
 from raftmq.node.broker.policies import PolicyMethods
 from raftmq.node.broker.poll import PollMethod
+from raftmq.node.broker.publish import PublishMethod, RoutingCounts
+from raftmq.node.broker.publish_many import PublishManyMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
@@ -93,6 +95,7 @@ def register_services(
         *TemporaryQueueMethod(view, dispatcher).entries(),
         StreamHandler(rpc_methods.WORK, serve_work),
         *ExchangeService(view, publishing, dispatcher).entries(),
+        *PublishManyMethod(view, publishing, clock).entries(),
         *groups.entries(),
         *PollMethod(view, dispatcher, rng).entries(),
         *MirrorService(view, dispatcher, queue_groups, clock).entries(),

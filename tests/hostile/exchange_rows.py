@@ -26,6 +26,7 @@ def exchange_requests(batch: Callable[..., types_pb2.RecordBatch]) -> Iterator[R
     yield from _bound()
     yield from _routed()
     yield from _published(batch)
+    yield from _published_together()
 
 
 def _declared() -> Iterator[Row]:
@@ -144,3 +145,11 @@ def _published(batch: Callable[..., types_pb2.RecordBatch]) -> Iterator[Row]:
     ):
         request: Any = exchanges_pb2.PublishRequest
         yield "Publish", what, reason, field, request(**{"exchange": EXCHANGE, "routing_key": "a"} | values)
+
+
+def _published_together() -> Iterator[Row]:
+    request = exchanges_pb2.PublishManyRequest
+    item = exchanges_pb2.PublishManyItem()
+    yield "PublishMany", "no requests", INVALID, "items", request()
+    yield "PublishMany", "129 requests", INVALID, "items", request(items=[item] * 129)
+    yield "PublishMany", "a negative timeout", INVALID, "timeout", request(items=[item], timeout=Duration(seconds=-1))

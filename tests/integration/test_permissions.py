@@ -26,7 +26,7 @@ from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import dump, load
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, UnknownTopic
-from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
+from raftmq.v1 import broker_pb2, broker_pb2_grpc, exchanges_pb2, exchanges_pb2_grpc, queue_pb2, types_pb2
 from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
 from tests.statuses import error_of
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
 WITHOUT = {operation: f"no-{operation}" for operation in OPERATIONS}
 """For each operation a user who may do everything else."""
-USERS = ("outsider", "everything", "billing", "other", "joining", *WITHOUT.values())
+USERS = ("outsider", "everything", "billing", "other", "joining", "grouping", *WITHOUT.values())
 
 
 class SecuredCluster:
@@ -194,6 +194,31 @@ async def test_every_grpc_method_enforces_its_required_permissions(secured: Secu
         while not expected <= logged():  # noqa: ASYNC110  written by another thread
             await asyncio.sleep(0.01)
     assert any(caller == "outsider" and outcome == "PERMISSION_DENIED" for caller, _, outcome in logged())
+
+
+async def test_each_grouped_publish_needs_its_own_permission(secured: SecuredCluster) -> None:
+    async with secured.connect() as admin:
+        for name in ("open", "closed"):
+            await admin.admin.create_topic(name, partitions=1)
+            await admin.exchanges.declare(name, "fanout")
+            await admin.exchanges.bind(name, topic=name)
+        for kind in ("topic", "exchange"):
+            await admin.admin.add_rules([AccessRule("grouping", kind, "open", allow=["write"])])
+            await admin.admin.add_rules([AccessRule("grouping", kind, "closed", allow=["describe"])])
+        await secured.known("grouping", 4)
+        records = {"records": [{"value": b"x"}], "message_id": "m"}
+        items = [
+            {method: records | {field: name}}
+            for name in ("open", "closed")
+            for method, field in (("publish", "exchange"), ("produce", "topic"))
+        ]
+        async with secured.channel("grouping") as channel:
+            call = exchanges_pb2_grpc.ExchangesStub(channel).PublishMany(
+                iter([exchanges_pb2.PublishManyRequest(items=items)])
+            )
+            reasons = {one.position: one.error.reason async for response in call for one in response.results}
+        assert reasons == {0: "", 1: "", 2: "PERMISSION_DENIED", 3: "PERMISSION_DENIED"}
+        assert [one.high_watermark for one in await admin.list_offsets("closed")] == [0]
 
 
 async def test_each_joined_produce_request_needs_its_own_permission(secured: SecuredCluster) -> None:

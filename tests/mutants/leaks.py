@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
-from raftmq.node.broker.exchanges import RoutingCounts
+from raftmq.node.broker.publish import RoutingCounts
 from raftmq.node.partition.leader.append import Traffic
 from raftmq.node.replica.manager import ReplicaManager
 from tests.mutants.table import Patch, mutant

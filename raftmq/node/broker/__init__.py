@@ -13,7 +13,7 @@ from raftmq.node.broker.broker_service import ServerFacts
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.dispatch.routing import Forwarder
-from raftmq.node.broker.exchanges import RoutingCounts
+from raftmq.node.broker.publish import RoutingCounts
 from raftmq.node.net.interceptor import CallCounts
 
 __all__ = [

@@ -218,6 +218,9 @@ async def _exchanges(call: Caller, topic: str) -> None:
     assert (await call("Exchanges.TraceRoute", **route)).topics
     (result,) = (await call("Exchanges.Publish", **route, records=[RECORD])).results
     assert not result.HasField("error")
+    items = [{"publish": route | {"records": [RECORD], "message_id": name}} for name in "ab"]
+    answered = (await call("Exchanges.PublishMany", items=items)).results[0]
+    assert [result.HasField("error") for result in answered.published.results] == [False]
     await call("Exchanges.ListExchanges")
     await call("Exchanges.Unbind", exchange="events", binding={"topic": topic})
     await call("Exchanges.DeleteExchange", name="events")

@@ -45,7 +45,7 @@ LEVELS = {
     16: "Cluster: GiveUpLostRecords",
     17: "Cluster: RestoreLostRecords ChangeReplicationFactor",
     18: "",
-    19: "Access: DisableAcls",
+    19: "Access: DisableAcls; Exchanges: PublishMany",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

@@ -24,7 +24,7 @@ from raftmq.errors import (
     UnknownExchange,
     Unroutable,
 )
-from raftmq.node.broker.exchanges import COUNTED_MAX, OTHERS, RoutingCounts
+from raftmq.node.broker.publish import COUNTED_MAX, OTHERS, RoutingCounts
 from raftmq.v1 import exchanges_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node, rejection
@@ -328,7 +328,7 @@ async def test_publish_fan_out_is_limited_in_topics_records_and_bytes(
         ("BYTES_MAX", 2 * request.ByteSize() - 1, MessageTooLarge),
     ):
         with monkeypatch.context() as patched:
-            patched.setattr(f"raftmq.node.broker.exchanges.{name}", limit)
+            patched.setattr(f"raftmq.node.broker.publish.{name}", limit)
             assert type(await rejection(node.exchanges.Publish(request))) is error
     assert node.host.produced == []
     assert len((await node.exchanges.Publish(request)).results) == 2

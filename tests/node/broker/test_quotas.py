@@ -219,6 +219,15 @@ async def test_publish_to_several_topics_is_charged_once(node: Node) -> None:
     assert not node.calls.quotas.refused
 
 
+async def test_each_request_of_a_publish_many_counts_against_the_quota(node: Node) -> None:
+    node.cluster.image = replace(node.cluster.image, quotas={"app": ClientQuotaSet("app", produce_bytes_per_s=1)})
+    message = exchanges_pb2.PublishManyRequest(items=[{"produce": produce()}] * 3)
+    responses = cast(Any, node.exchanges).PublishMany(iter([message]), metadata=metadata("app"))
+    reasons = {result.position: result.error.reason async for response in responses for result in response.results}
+    assert reasons == {0: "", 1: "QUOTA_EXCEEDED", 2: "QUOTA_EXCEEDED"}
+    assert len(node.host.produced) == 1
+
+
 @pytest.mark.parametrize("is_joined", [False, True])
 async def test_produce_stream_rejects_requests_over_the_quota(node: Node, is_joined: bool) -> None:
     """The client times each request. If it were delayed instead, it would be resent and charged again."""

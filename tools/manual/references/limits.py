@@ -15,10 +15,10 @@ from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, TopicPolicy
 from raftmq.core.records import batch, compression, protobuf_wire
 from raftmq.core.transactions import state_machine as transaction_coordinator
 from raftmq.core.transactions import transaction
-from raftmq.node.broker.exchanges import TOPICS_MAX as ROUTED_TOPICS_MAX
 from raftmq.node.broker.fetch import MAX_BYTES_MAX as FETCH_BYTES_MAX
 from raftmq.node.broker.groups import TOPICS_MAX as MEMBER_TOPICS_MAX
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX
+from raftmq.node.broker.publish import TOPICS_MAX as ROUTED_TOPICS_MAX
 from raftmq.node.broker.queues.receive import BYTES_MAX as RECEIVE_BYTES_MAX
 from raftmq.node.broker.queues.receive import MESSAGES_MAX as RECEIVE_MESSAGES_MAX
 from raftmq.node.broker.queues.settle import TOKENS_MAX

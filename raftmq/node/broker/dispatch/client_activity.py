@@ -135,6 +135,12 @@ class ClientActivity:
         kind: type[Any] = type(request)
         if kind is broker_pb2.ProduceRequest or kind is exchanges_pb2.PublishRequest:
             self.published += request.batch.header.count or len(request.records)
+            if kind is broker_pb2.ProduceRequest and request.parts:
+                self.published += sum(len(part.record_set.records) for part in request.parts[:_JOINED_MAX])
+            return None
+        if kind is exchanges_pb2.PublishManyRequest:
+            for item in request.items[:_JOINED_MAX]:
+                self.begin(item.publish if item.HasField("publish") else item.produce)
             return None
         if kind is queue_pb2.ExtendRequest:
             self._last_lease_extension_s = self.now()

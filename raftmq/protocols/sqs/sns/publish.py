@@ -25,7 +25,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.exchange_routing import Headers
-from raftmq.node.broker.exchanges import TOPICS_MAX
+from raftmq.node.broker.publish import TOPICS_MAX
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
