@@ -407,21 +407,29 @@ class NodeChannel:
         if not self._session.is_signed_in:
             await self._session.sign_in(self)
         link = self._acquire_link()
+        if method.produces:  # a download may keep a slow connection too busy for health checks
+            link.begin()
+        is_heard = False
         try:
             left_ms = await self._wait_until_connected(link, timeout_ms)
             call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
             try:
                 async for response in call:
+                    is_heard = True
                     yield response
                 return
             finally:
                 call.cancel()
         except grpc.aio.AioRpcError as rpc_error:
             error = self._translate_rpc_error(rpc_error)
+            is_heard = not grpc_status.is_transport_error(error)
         except asyncio.CancelledError, grpc.aio.UsageError:
             if is_current_task_cancelling():
                 raise
             error = self._interrupted_error(link)
+        finally:
+            if method.produces:
+                link.end(is_heard=is_heard)
         raise error
 
     def _translate_rpc_error(self, rpc_error: grpc.aio.AioRpcError) -> RaftmqError:

@@ -193,6 +193,10 @@ class MetadataCache:
         """When `refresh_soon` last started a refresh, by the event loop's clock."""
         self._round_robin_index = 0
 
+    def check_loop(self) -> None:
+        """Raise RuntimeError unless the caller runs in the client's event loop."""
+        self._pool.check()
+
     def channels(self, turn: int | None = None) -> list[NodeChannel]:
         """Return channels to all known nodes in rotating order, with those that have just failed last."""
         nodes = [self._pool.channel_for_advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]

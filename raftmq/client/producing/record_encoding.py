@@ -19,11 +19,11 @@ from raftmq.core.records.batch import (
     check_records,
     plain_records,
 )
+from raftmq.core.records.delays import DELAY_MAX_MS
 from raftmq.core.records.protobuf_wire import encode_headers, encode_record, encode_records, encode_with_headers
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
 
-DELAY_MAX_MS = 100 * 366 * 24 * 3_600_000
 RECORD_BYTES = 16
 """The memory overhead that is counted for each record, in addition to its encoded size."""
 
@@ -40,6 +40,12 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
         check_types(record)
         raise
     return message
+
+
+def delays_of(records: Sequence[NewRecord]) -> list[int]:
+    """Return the field ``delays_ms`` for a request with `records`, which `record_to_proto` has validated."""
+    delays_ms = [record.deliver_after_ms for record in records]
+    return delays_ms if any(delays_ms) else []
 
 
 def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:

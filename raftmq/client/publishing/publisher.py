@@ -15,7 +15,8 @@ from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wi
 from raftmq.client.net import protobuf_conversion
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import HasHeader, Router
-from raftmq.client.producing.record_encoding import check_acks, record_to_proto
+from raftmq.client.producing.record_encoding import check_acks, delays_of, record_to_proto
+from raftmq.client.publishing.grouping import GroupingSender
 from raftmq.client.publishing.requester import Request, Requester, reply_record
 from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import trace_send
@@ -68,8 +69,9 @@ class _IdempotentRetrier:
     it by message id.
     """
 
-    def __init__(self, router: Router, timeout_ms: int) -> None:
+    def __init__(self, router: Router, sender: GroupingSender, timeout_ms: int) -> None:
         self._router = router
+        self._sender = sender
         self._timeout_ms = timeout_ms
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
@@ -86,8 +88,7 @@ class _IdempotentRetrier:
         self._count += 1
         spent_ms = int((self._loop.time() - self._began) * 1000)
         left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
-        request.timeout.FromMilliseconds(left_ms)
-        return await self._router.send_to_any_node(method, request, timeout_ms=left_ms, judge=lambda _: False)
+        return await self._sender.send(method, request, left_ms)
 
     def note_failure(self, error: RaftmqError) -> None:
         """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
@@ -154,6 +155,7 @@ class PublishingClient:
 
     def __init__(self, router: Router) -> None:
         self._router = router
+        self._grouping_sender = GroupingSender(router)
         self.exchanges = Exchanges(router)
         """Manages exchanges and bindings."""
 
@@ -171,7 +173,8 @@ class PublishingClient:
 
         This is for applications that keep no state between runs. Repeating the call with the same records and id, from
         any process, returns the original receipts with `duplicate` set. Partitions remember ids within the topic's
-        ``message_id_window_ms``. A `Producer` needs no such ids.
+        ``message_id_window_ms``. A `Producer` needs no such ids. A record's ``deliver_after_ms`` counts from the first
+        append, and a repeat must have the same delay.
 
         Records go to the partitions of their keys. All records without a key go to `partition`, or to one derived from
         the id. A call takes up to 10,000 records. Each partition appends its records atomically, but some partitions
@@ -187,10 +190,11 @@ class PublishingClient:
             topic=topic,
             partition=partition,
             records=[record_to_proto(record, self._router.metadata.clock) for record in records],
+            delays_ms=delays_of(records),
             acks=acks.value,
             message_id=message_id,
         )
-        attempts = _IdempotentRetrier(self._router, timeout_ms)
+        attempts = _IdempotentRetrier(self._router, self._grouping_sender, timeout_ms)
         reason: RaftmqError | None = None
 
         async def attempt() -> tuple[BatchReceipt, ...]:
@@ -266,7 +270,7 @@ class PublishingClient:
 
         A publish is not atomic: each topic accepts or rejects the records independently. Retriable failures are retried
         until `timeout_ms` under the same message id, so no topic gets duplicates. Another call with the same
-        `message_id` resumes where this one stopped.
+        `message_id` resumes where this one stopped. Concurrent publishes are sent together, in no particular order.
 
         - routing_key, headers: the values that exchanges route by. `headers` are not added to the records, but the
           routing key is, as the header ``raftmq-routing-key``.
@@ -287,13 +291,14 @@ class PublishingClient:
                 routing_key=routing_key,
                 headers=wire_headers(headers),
                 records=[record_to_proto(with_routing_key(record, routing_key), clock) for record in sent],
+                delays_ms=delays_of(sent),
                 mandatory=mandatory,
                 acks=acks.value,
                 message_id=message_id or _new_message_id(),
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
-            attempts = _IdempotentRetrier(self._router, timeout_ms)
+            attempts = _IdempotentRetrier(self._router, self._grouping_sender, timeout_ms)
             published = await _ExchangePublish(attempts, request).run()
             if raise_errors:
                 raise_failure(published)

@@ -20,6 +20,7 @@ from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
 from raftmq.testing.sim.world.process import Process
+from raftmq.testing.sim.world.response_stream import ResponseStream
 from raftmq.testing.sim.world.work_stream import SimWorkStream
 
 STREAM_DELAY_MAX_S = 0.15
@@ -96,9 +97,20 @@ class SimChannel(NodeChannel):
     async def read(self, method: StreamMethod[Any, Any], request: Any, *, timeout_ms: int) -> AsyncGenerator[Any]:
         """Call a server-streaming method over the simulated network, and yield its responses.
 
-        Streams that are opened together start at different times, so they see different states of the cluster. The
+        Downloads that are opened together start at different times, so they see different states of the cluster. Their
         responses travel together, after the node has sent the last one.
         """
+        if method.produces:
+            stream = ResponseStream(method.path, request.SerializeToString())
+            loop = self._process.loop
+            deadline = loop.time() + timeout_ms / 1000
+            try:
+                while data := await self._call_over_network(stream.next_response, timeout_ms):
+                    yield method.response.FromString(data)
+                    timeout_ms = max(1, int((deadline - loop.time()) * 1000))
+            finally:
+                self._network.after_latency(stream.reset)
+            return
         await asyncio.sleep(self._process.rng.random() * STREAM_DELAY_MAX_S)
         answers: list[bytes] = []
 
