@@ -1856,16 +1856,17 @@ func (x *ListPoliciesResponse) GetPolicies() []*Policy {
 }
 
 // A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
-// over the limit, and requests on a ProduceStream, fail with QUOTA_EXCEEDED (RESOURCE_EXHAUSTED)
-// and a time to wait. Other streams are slowed down instead. Admin and Cluster calls are not
-// counted. A limit of 0 means unlimited.
+// over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
+// (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
+// Cluster calls are not counted. A limit of 0 means unlimited.
 type Quota struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The client, as named in its `raftmq-client-id` metadata: 1 to 128 printable ASCII characters.
 	// Clients that send none are identified by address, on every listener: `@ipv4:10.0.0.7`. Empty
 	// sets the default for each client without a quota of its own.
 	ClientId string `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	// Request bytes per second for Produce, ProduceStream, Publish, AckAndPublish and Work.
+	// Request bytes per second for Produce, ProduceStream, Publish, PublishMany, AckAndPublish and
+	// Work.
 	ProduceBytesPerS uint64 `protobuf:"varint,2,opt,name=produce_bytes_per_s,json=produceBytesPerS,proto3" json:"produce_bytes_per_s,omitempty"`
 	// Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
 	// size is known, so any excess throttles the next request or the stream's next response.

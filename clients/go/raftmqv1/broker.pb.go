@@ -208,7 +208,17 @@ type ProduceRequest struct {
 	// Check the records inside `batch` as plain records are checked, and fail with INVALID_ARGUMENT
 	// if one exceeds a limit. Otherwise a batch is stored unopened. This costs the node time, and a
 	// record with only a key and a value needs no check. The batch may have up to 10,000 records.
-	CheckRecords  bool `protobuf:"varint,17,opt,name=check_records,json=checkRecords,proto3" json:"check_records,omitempty"`
+	CheckRecords bool `protobuf:"varint,17,opt,name=check_records,json=checkRecords,proto3" json:"check_records,omitempty"`
+	// Either empty, or for each plain record the delay from which its `deliver_at_ms` was computed,
+	// or 0 if it has none. With `message_id`, the leader then counts the delay from the append, so
+	// a repeated request is a duplicate although it has a later `deliver_at_ms`. Always set
+	// `deliver_at_ms` too: it applies without `message_id`, and before cluster version 17.
+	DelaysMs []uint64 `protobuf:"varint,18,rep,packed,name=delays_ms,json=delaysMs,proto3" json:"delays_ms,omitempty"`
+	// Instead of `batch` and `records`: the records of up to 1,000 requests, each with a distinct
+	// message id. They share one log entry, but each part is deduplicated as if it had been sent
+	// alone, and `Receipt.places` reports on each. If one part is rejected, all are. Needs
+	// `partition`, cluster version 17, and a topic without backlog limits.
+	Parts         []*ProducePart `protobuf:"bytes,19,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -348,6 +358,73 @@ func (x *ProduceRequest) GetCheckRecords() bool {
 	return false
 }
 
+func (x *ProduceRequest) GetDelaysMs() []uint64 {
+	if x != nil {
+		return x.DelaysMs
+	}
+	return nil
+}
+
+func (x *ProduceRequest) GetParts() []*ProducePart {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+// The message id and the plain records of one request. Both are required.
+type ProducePart struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	MessageId     string                 `protobuf:"bytes,1,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	RecordSet     *RecordSet             `protobuf:"bytes,2,opt,name=record_set,json=recordSet,proto3" json:"record_set,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProducePart) Reset() {
+	*x = ProducePart{}
+	mi := &file_raftmq_v1_broker_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProducePart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProducePart) ProtoMessage() {}
+
+func (x *ProducePart) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_broker_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProducePart.ProtoReflect.Descriptor instead.
+func (*ProducePart) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ProducePart) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *ProducePart) GetRecordSet() *RecordSet {
+	if x != nil {
+		return x.RecordSet
+	}
+	return nil
+}
+
 type ProduceResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -364,7 +441,7 @@ type ProduceResponse struct {
 
 func (x *ProduceResponse) Reset() {
 	*x = ProduceResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[1]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -376,7 +453,7 @@ func (x *ProduceResponse) String() string {
 func (*ProduceResponse) ProtoMessage() {}
 
 func (x *ProduceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[1]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -389,7 +466,7 @@ func (x *ProduceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceResponse.ProtoReflect.Descriptor instead.
 func (*ProduceResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{1}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ProduceResponse) GetHeader() *ResponseHeader {
@@ -438,7 +515,7 @@ type PartitionResult struct {
 
 func (x *PartitionResult) Reset() {
 	*x = PartitionResult{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[2]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +527,7 @@ func (x *PartitionResult) String() string {
 func (*PartitionResult) ProtoMessage() {}
 
 func (x *PartitionResult) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[2]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +540,7 @@ func (x *PartitionResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionResult.ProtoReflect.Descriptor instead.
 func (*PartitionResult) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{2}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *PartitionResult) GetPartition() uint32 {
@@ -549,7 +626,7 @@ type ProduceStreamRequest struct {
 
 func (x *ProduceStreamRequest) Reset() {
 	*x = ProduceStreamRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[3]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +638,7 @@ func (x *ProduceStreamRequest) String() string {
 func (*ProduceStreamRequest) ProtoMessage() {}
 
 func (x *ProduceStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[3]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +651,7 @@ func (x *ProduceStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceStreamRequest.ProtoReflect.Descriptor instead.
 func (*ProduceStreamRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{3}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ProduceStreamRequest) GetCorrelationId() uint64 {
@@ -616,7 +693,7 @@ type JoinedProduceRequest struct {
 
 func (x *JoinedProduceRequest) Reset() {
 	*x = JoinedProduceRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -628,7 +705,7 @@ func (x *JoinedProduceRequest) String() string {
 func (*JoinedProduceRequest) ProtoMessage() {}
 
 func (x *JoinedProduceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -641,7 +718,7 @@ func (x *JoinedProduceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinedProduceRequest.ProtoReflect.Descriptor instead.
 func (*JoinedProduceRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{4}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *JoinedProduceRequest) GetCorrelationId() uint64 {
@@ -676,7 +753,7 @@ type ProduceStreamResponse struct {
 
 func (x *ProduceStreamResponse) Reset() {
 	*x = ProduceStreamResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -688,7 +765,7 @@ func (x *ProduceStreamResponse) String() string {
 func (*ProduceStreamResponse) ProtoMessage() {}
 
 func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -701,7 +778,7 @@ func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceStreamResponse.ProtoReflect.Descriptor instead.
 func (*ProduceStreamResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{5}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ProduceStreamResponse) GetCorrelationId() uint64 {
@@ -791,7 +868,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -803,7 +880,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -816,7 +893,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{6}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Subscription) GetTopic() string {
@@ -885,7 +962,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +974,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +987,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{7}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SubscribeRequest) GetSubscription() *Subscription {
@@ -951,7 +1028,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1040,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1053,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{8}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SubscribeResponse) GetHeader() *ResponseHeader {
@@ -1067,7 +1144,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1079,7 +1156,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1092,7 +1169,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{9}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FetchRequest) GetTopic() string {
@@ -1205,7 +1282,7 @@ type AbortedTransaction struct {
 
 func (x *AbortedTransaction) Reset() {
 	*x = AbortedTransaction{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +1294,7 @@ func (x *AbortedTransaction) String() string {
 func (*AbortedTransaction) ProtoMessage() {}
 
 func (x *AbortedTransaction) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +1307,7 @@ func (x *AbortedTransaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortedTransaction.ProtoReflect.Descriptor instead.
 func (*AbortedTransaction) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{10}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AbortedTransaction) GetProducerId() uint64 {
@@ -1272,7 +1349,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1361,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1374,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{11}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FetchResponse) GetHeader() *ResponseHeader {
@@ -1377,7 +1454,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1466,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1479,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{12}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -1470,7 +1547,7 @@ type PartitionOffsets struct {
 
 func (x *PartitionOffsets) Reset() {
 	*x = PartitionOffsets{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +1559,7 @@ func (x *PartitionOffsets) String() string {
 func (*PartitionOffsets) ProtoMessage() {}
 
 func (x *PartitionOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +1572,7 @@ func (x *PartitionOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffsets.ProtoReflect.Descriptor instead.
 func (*PartitionOffsets) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{13}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PartitionOffsets) GetPartition() uint32 {
@@ -1564,7 +1641,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1653,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1666,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{14}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListOffsetsResponse) GetHeader() *ResponseHeader {
@@ -1620,7 +1697,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1632,7 +1709,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1645,7 +1722,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{15}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InitProducerRequest) GetProducerId() uint64 {
@@ -1683,7 +1760,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1772,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1785,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{16}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *InitProducerResponse) GetHeader() *ResponseHeader {
@@ -1757,7 +1834,7 @@ type DescribeProducersRequest struct {
 
 func (x *DescribeProducersRequest) Reset() {
 	*x = DescribeProducersRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1769,7 +1846,7 @@ func (x *DescribeProducersRequest) String() string {
 func (*DescribeProducersRequest) ProtoMessage() {}
 
 func (x *DescribeProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1782,7 +1859,7 @@ func (x *DescribeProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeProducersRequest.ProtoReflect.Descriptor instead.
 func (*DescribeProducersRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{17}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DescribeProducersRequest) GetTopic() string {
@@ -1831,7 +1908,7 @@ type ProducerPosition struct {
 
 func (x *ProducerPosition) Reset() {
 	*x = ProducerPosition{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1920,7 @@ func (x *ProducerPosition) String() string {
 func (*ProducerPosition) ProtoMessage() {}
 
 func (x *ProducerPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1933,7 @@ func (x *ProducerPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerPosition.ProtoReflect.Descriptor instead.
 func (*ProducerPosition) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{18}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ProducerPosition) GetPartition() uint32 {
@@ -1897,7 +1974,7 @@ type ProducerInfo struct {
 
 func (x *ProducerInfo) Reset() {
 	*x = ProducerInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +1986,7 @@ func (x *ProducerInfo) String() string {
 func (*ProducerInfo) ProtoMessage() {}
 
 func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +1999,7 @@ func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerInfo.ProtoReflect.Descriptor instead.
 func (*ProducerInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{19}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ProducerInfo) GetProducerId() uint64 {
@@ -1993,7 +2070,7 @@ type PartitionProducers struct {
 
 func (x *PartitionProducers) Reset() {
 	*x = PartitionProducers{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2082,7 @@ func (x *PartitionProducers) String() string {
 func (*PartitionProducers) ProtoMessage() {}
 
 func (x *PartitionProducers) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2095,7 @@ func (x *PartitionProducers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionProducers.ProtoReflect.Descriptor instead.
 func (*PartitionProducers) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{20}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PartitionProducers) GetPartition() uint32 {
@@ -2055,7 +2132,7 @@ type DescribeProducersResponse struct {
 
 func (x *DescribeProducersResponse) Reset() {
 	*x = DescribeProducersResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2144,7 @@ func (x *DescribeProducersResponse) String() string {
 func (*DescribeProducersResponse) ProtoMessage() {}
 
 func (x *DescribeProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2157,7 @@ func (x *DescribeProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeProducersResponse.ProtoReflect.Descriptor instead.
 func (*DescribeProducersResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{21}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DescribeProducersResponse) GetHeader() *ResponseHeader {
@@ -2115,7 +2192,7 @@ type GetMetadataRequest struct {
 
 func (x *GetMetadataRequest) Reset() {
 	*x = GetMetadataRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2127,7 +2204,7 @@ func (x *GetMetadataRequest) String() string {
 func (*GetMetadataRequest) ProtoMessage() {}
 
 func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2140,7 +2217,7 @@ func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
 func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{22}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetMetadataRequest) GetTopics() []string {
@@ -2167,7 +2244,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2179,7 +2256,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2192,7 +2269,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{23}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NodeInfo) GetNodeId() uint32 {
@@ -2255,7 +2332,7 @@ type PartitionInfo struct {
 
 func (x *PartitionInfo) Reset() {
 	*x = PartitionInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2267,7 +2344,7 @@ func (x *PartitionInfo) String() string {
 func (*PartitionInfo) ProtoMessage() {}
 
 func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2280,7 +2357,7 @@ func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionInfo.ProtoReflect.Descriptor instead.
 func (*PartitionInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{24}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PartitionInfo) GetPartition() uint32 {
@@ -2387,7 +2464,7 @@ type TopicInfo struct {
 
 func (x *TopicInfo) Reset() {
 	*x = TopicInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2476,7 @@ func (x *TopicInfo) String() string {
 func (*TopicInfo) ProtoMessage() {}
 
 func (x *TopicInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2489,7 @@ func (x *TopicInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicInfo.ProtoReflect.Descriptor instead.
 func (*TopicInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{25}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TopicInfo) GetName() string {
@@ -2639,7 +2716,7 @@ type DepthLimit struct {
 
 func (x *DepthLimit) Reset() {
 	*x = DepthLimit{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +2728,7 @@ func (x *DepthLimit) String() string {
 func (*DepthLimit) ProtoMessage() {}
 
 func (x *DepthLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +2741,7 @@ func (x *DepthLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DepthLimit.ProtoReflect.Descriptor instead.
 func (*DepthLimit) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{26}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DepthLimit) GetMaxRecords() uint64 {
@@ -2720,7 +2797,7 @@ type GetMetadataResponse struct {
 
 func (x *GetMetadataResponse) Reset() {
 	*x = GetMetadataResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2732,7 +2809,7 @@ func (x *GetMetadataResponse) String() string {
 func (*GetMetadataResponse) ProtoMessage() {}
 
 func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2745,7 +2822,7 @@ func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
 func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{27}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetMetadataResponse) GetHeader() *ResponseHeader {
@@ -2798,7 +2875,7 @@ type GetServerInfoRequest struct {
 
 func (x *GetServerInfoRequest) Reset() {
 	*x = GetServerInfoRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2810,7 +2887,7 @@ func (x *GetServerInfoRequest) String() string {
 func (*GetServerInfoRequest) ProtoMessage() {}
 
 func (x *GetServerInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2823,7 +2900,7 @@ func (x *GetServerInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetServerInfoRequest.ProtoReflect.Descriptor instead.
 func (*GetServerInfoRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{28}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{29}
 }
 
 type GetServerInfoResponse struct {
@@ -2848,7 +2925,7 @@ type GetServerInfoResponse struct {
 
 func (x *GetServerInfoResponse) Reset() {
 	*x = GetServerInfoResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2860,7 +2937,7 @@ func (x *GetServerInfoResponse) String() string {
 func (*GetServerInfoResponse) ProtoMessage() {}
 
 func (x *GetServerInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2873,7 +2950,7 @@ func (x *GetServerInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetServerInfoResponse.ProtoReflect.Descriptor instead.
 func (*GetServerInfoResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{29}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetServerInfoResponse) GetHeader() *ResponseHeader {
@@ -2929,7 +3006,7 @@ var File_raftmq_v1_broker_proto protoreflect.FileDescriptor
 
 const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\n" +
-	"\x16raftmq/v1/broker.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15raftmq/v1/types.proto\"\xfa\x04\n" +
+	"\x16raftmq/v1/broker.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15raftmq/v1/types.proto\"\xc5\x05\n" +
 	"\x0eProduceRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n" +
 	"\tpartition\x18\x02 \x01(\rH\x00R\tpartition\x88\x01\x01\x12,\n" +
@@ -2949,10 +3026,17 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\x11former_record_ids\x18\f \x03(\tR\x0fformerRecordIds\x12'\n" +
 	"\x0fresume_sequence\x18\x0f \x01(\bR\x0eresumeSequence\x12\x19\n" +
 	"\btopic_id\x18\x10 \x01(\x04R\atopicId\x12#\n" +
-	"\rcheck_records\x18\x11 \x01(\bR\fcheckRecordsB\f\n" +
+	"\rcheck_records\x18\x11 \x01(\bR\fcheckRecords\x12\x1b\n" +
+	"\tdelays_ms\x18\x12 \x03(\x04R\bdelaysMs\x12,\n" +
+	"\x05parts\x18\x13 \x03(\v2\x16.raftmq.v1.ProducePartR\x05partsB\f\n" +
 	"\n" +
 	"_partitionB\x12\n" +
-	"\x10_expected_offset\"\xcf\x01\n" +
+	"\x10_expected_offset\"a\n" +
+	"\vProducePart\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x01 \x01(\tR\tmessageId\x123\n" +
+	"\n" +
+	"record_set\x18\x02 \x01(\v2\x14.raftmq.v1.RecordSetR\trecordSet\"\xcf\x01\n" +
 	"\x0fProduceResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12,\n" +
 	"\areceipt\x18\x02 \x01(\v2\x12.raftmq.v1.ReceiptR\areceipt\x12%\n" +
@@ -3234,131 +3318,135 @@ func file_raftmq_v1_broker_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_broker_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_raftmq_v1_broker_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_raftmq_v1_broker_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_raftmq_v1_broker_proto_goTypes = []any{
 	(CleanupPolicy)(0),                // 0: raftmq.v1.CleanupPolicy
 	(OverflowPolicy)(0),               // 1: raftmq.v1.OverflowPolicy
 	(*ProduceRequest)(nil),            // 2: raftmq.v1.ProduceRequest
-	(*ProduceResponse)(nil),           // 3: raftmq.v1.ProduceResponse
-	(*PartitionResult)(nil),           // 4: raftmq.v1.PartitionResult
-	(*ProduceStreamRequest)(nil),      // 5: raftmq.v1.ProduceStreamRequest
-	(*JoinedProduceRequest)(nil),      // 6: raftmq.v1.JoinedProduceRequest
-	(*ProduceStreamResponse)(nil),     // 7: raftmq.v1.ProduceStreamResponse
-	(*Subscription)(nil),              // 8: raftmq.v1.Subscription
-	(*SubscribeRequest)(nil),          // 9: raftmq.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),         // 10: raftmq.v1.SubscribeResponse
-	(*FetchRequest)(nil),              // 11: raftmq.v1.FetchRequest
-	(*AbortedTransaction)(nil),        // 12: raftmq.v1.AbortedTransaction
-	(*FetchResponse)(nil),             // 13: raftmq.v1.FetchResponse
-	(*ListOffsetsRequest)(nil),        // 14: raftmq.v1.ListOffsetsRequest
-	(*PartitionOffsets)(nil),          // 15: raftmq.v1.PartitionOffsets
-	(*ListOffsetsResponse)(nil),       // 16: raftmq.v1.ListOffsetsResponse
-	(*InitProducerRequest)(nil),       // 17: raftmq.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),      // 18: raftmq.v1.InitProducerResponse
-	(*DescribeProducersRequest)(nil),  // 19: raftmq.v1.DescribeProducersRequest
-	(*ProducerPosition)(nil),          // 20: raftmq.v1.ProducerPosition
-	(*ProducerInfo)(nil),              // 21: raftmq.v1.ProducerInfo
-	(*PartitionProducers)(nil),        // 22: raftmq.v1.PartitionProducers
-	(*DescribeProducersResponse)(nil), // 23: raftmq.v1.DescribeProducersResponse
-	(*GetMetadataRequest)(nil),        // 24: raftmq.v1.GetMetadataRequest
-	(*NodeInfo)(nil),                  // 25: raftmq.v1.NodeInfo
-	(*PartitionInfo)(nil),             // 26: raftmq.v1.PartitionInfo
-	(*TopicInfo)(nil),                 // 27: raftmq.v1.TopicInfo
-	(*DepthLimit)(nil),                // 28: raftmq.v1.DepthLimit
-	(*GetMetadataResponse)(nil),       // 29: raftmq.v1.GetMetadataResponse
-	(*GetServerInfoRequest)(nil),      // 30: raftmq.v1.GetServerInfoRequest
-	(*GetServerInfoResponse)(nil),     // 31: raftmq.v1.GetServerInfoResponse
-	(*RecordBatch)(nil),               // 32: raftmq.v1.RecordBatch
-	(*Record)(nil),                    // 33: raftmq.v1.Record
-	(Acks)(0),                         // 34: raftmq.v1.Acks
-	(*durationpb.Duration)(nil),       // 35: google.protobuf.Duration
-	(*Transaction)(nil),               // 36: raftmq.v1.Transaction
-	(*ResponseHeader)(nil),            // 37: raftmq.v1.ResponseHeader
-	(*Receipt)(nil),                   // 38: raftmq.v1.Receipt
-	(*Error)(nil),                     // 39: raftmq.v1.Error
-	(IsolationLevel)(0),               // 40: raftmq.v1.IsolationLevel
-	(*StoredBatch)(nil),               // 41: raftmq.v1.StoredBatch
-	(*StoredRecord)(nil),              // 42: raftmq.v1.StoredRecord
-	(*timestamppb.Timestamp)(nil),     // 43: google.protobuf.Timestamp
+	(*ProducePart)(nil),               // 3: raftmq.v1.ProducePart
+	(*ProduceResponse)(nil),           // 4: raftmq.v1.ProduceResponse
+	(*PartitionResult)(nil),           // 5: raftmq.v1.PartitionResult
+	(*ProduceStreamRequest)(nil),      // 6: raftmq.v1.ProduceStreamRequest
+	(*JoinedProduceRequest)(nil),      // 7: raftmq.v1.JoinedProduceRequest
+	(*ProduceStreamResponse)(nil),     // 8: raftmq.v1.ProduceStreamResponse
+	(*Subscription)(nil),              // 9: raftmq.v1.Subscription
+	(*SubscribeRequest)(nil),          // 10: raftmq.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),         // 11: raftmq.v1.SubscribeResponse
+	(*FetchRequest)(nil),              // 12: raftmq.v1.FetchRequest
+	(*AbortedTransaction)(nil),        // 13: raftmq.v1.AbortedTransaction
+	(*FetchResponse)(nil),             // 14: raftmq.v1.FetchResponse
+	(*ListOffsetsRequest)(nil),        // 15: raftmq.v1.ListOffsetsRequest
+	(*PartitionOffsets)(nil),          // 16: raftmq.v1.PartitionOffsets
+	(*ListOffsetsResponse)(nil),       // 17: raftmq.v1.ListOffsetsResponse
+	(*InitProducerRequest)(nil),       // 18: raftmq.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),      // 19: raftmq.v1.InitProducerResponse
+	(*DescribeProducersRequest)(nil),  // 20: raftmq.v1.DescribeProducersRequest
+	(*ProducerPosition)(nil),          // 21: raftmq.v1.ProducerPosition
+	(*ProducerInfo)(nil),              // 22: raftmq.v1.ProducerInfo
+	(*PartitionProducers)(nil),        // 23: raftmq.v1.PartitionProducers
+	(*DescribeProducersResponse)(nil), // 24: raftmq.v1.DescribeProducersResponse
+	(*GetMetadataRequest)(nil),        // 25: raftmq.v1.GetMetadataRequest
+	(*NodeInfo)(nil),                  // 26: raftmq.v1.NodeInfo
+	(*PartitionInfo)(nil),             // 27: raftmq.v1.PartitionInfo
+	(*TopicInfo)(nil),                 // 28: raftmq.v1.TopicInfo
+	(*DepthLimit)(nil),                // 29: raftmq.v1.DepthLimit
+	(*GetMetadataResponse)(nil),       // 30: raftmq.v1.GetMetadataResponse
+	(*GetServerInfoRequest)(nil),      // 31: raftmq.v1.GetServerInfoRequest
+	(*GetServerInfoResponse)(nil),     // 32: raftmq.v1.GetServerInfoResponse
+	(*RecordBatch)(nil),               // 33: raftmq.v1.RecordBatch
+	(*Record)(nil),                    // 34: raftmq.v1.Record
+	(Acks)(0),                         // 35: raftmq.v1.Acks
+	(*durationpb.Duration)(nil),       // 36: google.protobuf.Duration
+	(*Transaction)(nil),               // 37: raftmq.v1.Transaction
+	(*RecordSet)(nil),                 // 38: raftmq.v1.RecordSet
+	(*ResponseHeader)(nil),            // 39: raftmq.v1.ResponseHeader
+	(*Receipt)(nil),                   // 40: raftmq.v1.Receipt
+	(*Error)(nil),                     // 41: raftmq.v1.Error
+	(IsolationLevel)(0),               // 42: raftmq.v1.IsolationLevel
+	(*StoredBatch)(nil),               // 43: raftmq.v1.StoredBatch
+	(*StoredRecord)(nil),              // 44: raftmq.v1.StoredRecord
+	(*timestamppb.Timestamp)(nil),     // 45: google.protobuf.Timestamp
 }
 var file_raftmq_v1_broker_proto_depIdxs = []int32{
-	32, // 0: raftmq.v1.ProduceRequest.batch:type_name -> raftmq.v1.RecordBatch
-	33, // 1: raftmq.v1.ProduceRequest.records:type_name -> raftmq.v1.Record
-	34, // 2: raftmq.v1.ProduceRequest.acks:type_name -> raftmq.v1.Acks
-	35, // 3: raftmq.v1.ProduceRequest.timeout:type_name -> google.protobuf.Duration
-	36, // 4: raftmq.v1.ProduceRequest.transaction:type_name -> raftmq.v1.Transaction
-	37, // 5: raftmq.v1.ProduceResponse.header:type_name -> raftmq.v1.ResponseHeader
-	38, // 6: raftmq.v1.ProduceResponse.receipt:type_name -> raftmq.v1.Receipt
-	4,  // 7: raftmq.v1.ProduceResponse.results:type_name -> raftmq.v1.PartitionResult
-	38, // 8: raftmq.v1.PartitionResult.receipt:type_name -> raftmq.v1.Receipt
-	39, // 9: raftmq.v1.PartitionResult.error:type_name -> raftmq.v1.Error
-	2,  // 10: raftmq.v1.ProduceStreamRequest.produce:type_name -> raftmq.v1.ProduceRequest
-	6,  // 11: raftmq.v1.ProduceStreamRequest.more:type_name -> raftmq.v1.JoinedProduceRequest
-	2,  // 12: raftmq.v1.JoinedProduceRequest.produce:type_name -> raftmq.v1.ProduceRequest
-	3,  // 13: raftmq.v1.ProduceStreamResponse.response:type_name -> raftmq.v1.ProduceResponse
-	39, // 14: raftmq.v1.ProduceStreamResponse.error:type_name -> raftmq.v1.Error
-	7,  // 15: raftmq.v1.ProduceStreamResponse.more:type_name -> raftmq.v1.ProduceStreamResponse
-	40, // 16: raftmq.v1.Subscription.isolation:type_name -> raftmq.v1.IsolationLevel
-	8,  // 17: raftmq.v1.SubscribeRequest.subscription:type_name -> raftmq.v1.Subscription
-	37, // 18: raftmq.v1.SubscribeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	41, // 19: raftmq.v1.SubscribeResponse.batches:type_name -> raftmq.v1.StoredBatch
-	35, // 20: raftmq.v1.FetchRequest.max_wait:type_name -> google.protobuf.Duration
-	40, // 21: raftmq.v1.FetchRequest.isolation:type_name -> raftmq.v1.IsolationLevel
-	37, // 22: raftmq.v1.FetchResponse.header:type_name -> raftmq.v1.ResponseHeader
-	41, // 23: raftmq.v1.FetchResponse.batches:type_name -> raftmq.v1.StoredBatch
-	42, // 24: raftmq.v1.FetchResponse.records:type_name -> raftmq.v1.StoredRecord
-	12, // 25: raftmq.v1.FetchResponse.aborted:type_name -> raftmq.v1.AbortedTransaction
-	43, // 26: raftmq.v1.ListOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
-	43, // 27: raftmq.v1.PartitionOffsets.position_appended_at:type_name -> google.protobuf.Timestamp
-	37, // 28: raftmq.v1.ListOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	15, // 29: raftmq.v1.ListOffsetsResponse.partitions:type_name -> raftmq.v1.PartitionOffsets
-	37, // 30: raftmq.v1.InitProducerResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 31: raftmq.v1.DescribeProducersRequest.after:type_name -> raftmq.v1.ProducerPosition
-	43, // 32: raftmq.v1.ProducerInfo.last_appended:type_name -> google.protobuf.Timestamp
-	35, // 33: raftmq.v1.ProducerInfo.expires_in:type_name -> google.protobuf.Duration
-	21, // 34: raftmq.v1.PartitionProducers.producers:type_name -> raftmq.v1.ProducerInfo
-	37, // 35: raftmq.v1.DescribeProducersResponse.header:type_name -> raftmq.v1.ResponseHeader
-	22, // 36: raftmq.v1.DescribeProducersResponse.partitions:type_name -> raftmq.v1.PartitionProducers
-	20, // 37: raftmq.v1.DescribeProducersResponse.next:type_name -> raftmq.v1.ProducerPosition
-	26, // 38: raftmq.v1.TopicInfo.partitions:type_name -> raftmq.v1.PartitionInfo
-	35, // 39: raftmq.v1.TopicInfo.retention:type_name -> google.protobuf.Duration
-	35, // 40: raftmq.v1.TopicInfo.message_id_window:type_name -> google.protobuf.Duration
-	0,  // 41: raftmq.v1.TopicInfo.cleanup_policy:type_name -> raftmq.v1.CleanupPolicy
-	35, // 42: raftmq.v1.TopicInfo.delete_retention:type_name -> google.protobuf.Duration
-	35, // 43: raftmq.v1.TopicInfo.min_compaction_lag:type_name -> google.protobuf.Duration
-	35, // 44: raftmq.v1.TopicInfo.max_compaction_lag:type_name -> google.protobuf.Duration
-	28, // 45: raftmq.v1.TopicInfo.depth:type_name -> raftmq.v1.DepthLimit
-	35, // 46: raftmq.v1.TopicInfo.unused:type_name -> google.protobuf.Duration
-	35, // 47: raftmq.v1.TopicInfo.local_retention:type_name -> google.protobuf.Duration
-	35, // 48: raftmq.v1.DepthLimit.max_age:type_name -> google.protobuf.Duration
-	1,  // 49: raftmq.v1.DepthLimit.overflow:type_name -> raftmq.v1.OverflowPolicy
-	37, // 50: raftmq.v1.GetMetadataResponse.header:type_name -> raftmq.v1.ResponseHeader
-	25, // 51: raftmq.v1.GetMetadataResponse.nodes:type_name -> raftmq.v1.NodeInfo
-	27, // 52: raftmq.v1.GetMetadataResponse.topics:type_name -> raftmq.v1.TopicInfo
-	37, // 53: raftmq.v1.GetServerInfoResponse.header:type_name -> raftmq.v1.ResponseHeader
-	2,  // 54: raftmq.v1.Broker.Produce:input_type -> raftmq.v1.ProduceRequest
-	11, // 55: raftmq.v1.Broker.Fetch:input_type -> raftmq.v1.FetchRequest
-	5,  // 56: raftmq.v1.Broker.ProduceStream:input_type -> raftmq.v1.ProduceStreamRequest
-	9,  // 57: raftmq.v1.Broker.Subscribe:input_type -> raftmq.v1.SubscribeRequest
-	14, // 58: raftmq.v1.Broker.ListOffsets:input_type -> raftmq.v1.ListOffsetsRequest
-	17, // 59: raftmq.v1.Broker.InitProducer:input_type -> raftmq.v1.InitProducerRequest
-	19, // 60: raftmq.v1.Broker.DescribeProducers:input_type -> raftmq.v1.DescribeProducersRequest
-	24, // 61: raftmq.v1.Broker.GetMetadata:input_type -> raftmq.v1.GetMetadataRequest
-	30, // 62: raftmq.v1.Broker.GetServerInfo:input_type -> raftmq.v1.GetServerInfoRequest
-	3,  // 63: raftmq.v1.Broker.Produce:output_type -> raftmq.v1.ProduceResponse
-	13, // 64: raftmq.v1.Broker.Fetch:output_type -> raftmq.v1.FetchResponse
-	7,  // 65: raftmq.v1.Broker.ProduceStream:output_type -> raftmq.v1.ProduceStreamResponse
-	10, // 66: raftmq.v1.Broker.Subscribe:output_type -> raftmq.v1.SubscribeResponse
-	16, // 67: raftmq.v1.Broker.ListOffsets:output_type -> raftmq.v1.ListOffsetsResponse
-	18, // 68: raftmq.v1.Broker.InitProducer:output_type -> raftmq.v1.InitProducerResponse
-	23, // 69: raftmq.v1.Broker.DescribeProducers:output_type -> raftmq.v1.DescribeProducersResponse
-	29, // 70: raftmq.v1.Broker.GetMetadata:output_type -> raftmq.v1.GetMetadataResponse
-	31, // 71: raftmq.v1.Broker.GetServerInfo:output_type -> raftmq.v1.GetServerInfoResponse
-	63, // [63:72] is the sub-list for method output_type
-	54, // [54:63] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	33, // 0: raftmq.v1.ProduceRequest.batch:type_name -> raftmq.v1.RecordBatch
+	34, // 1: raftmq.v1.ProduceRequest.records:type_name -> raftmq.v1.Record
+	35, // 2: raftmq.v1.ProduceRequest.acks:type_name -> raftmq.v1.Acks
+	36, // 3: raftmq.v1.ProduceRequest.timeout:type_name -> google.protobuf.Duration
+	37, // 4: raftmq.v1.ProduceRequest.transaction:type_name -> raftmq.v1.Transaction
+	3,  // 5: raftmq.v1.ProduceRequest.parts:type_name -> raftmq.v1.ProducePart
+	38, // 6: raftmq.v1.ProducePart.record_set:type_name -> raftmq.v1.RecordSet
+	39, // 7: raftmq.v1.ProduceResponse.header:type_name -> raftmq.v1.ResponseHeader
+	40, // 8: raftmq.v1.ProduceResponse.receipt:type_name -> raftmq.v1.Receipt
+	5,  // 9: raftmq.v1.ProduceResponse.results:type_name -> raftmq.v1.PartitionResult
+	40, // 10: raftmq.v1.PartitionResult.receipt:type_name -> raftmq.v1.Receipt
+	41, // 11: raftmq.v1.PartitionResult.error:type_name -> raftmq.v1.Error
+	2,  // 12: raftmq.v1.ProduceStreamRequest.produce:type_name -> raftmq.v1.ProduceRequest
+	7,  // 13: raftmq.v1.ProduceStreamRequest.more:type_name -> raftmq.v1.JoinedProduceRequest
+	2,  // 14: raftmq.v1.JoinedProduceRequest.produce:type_name -> raftmq.v1.ProduceRequest
+	4,  // 15: raftmq.v1.ProduceStreamResponse.response:type_name -> raftmq.v1.ProduceResponse
+	41, // 16: raftmq.v1.ProduceStreamResponse.error:type_name -> raftmq.v1.Error
+	8,  // 17: raftmq.v1.ProduceStreamResponse.more:type_name -> raftmq.v1.ProduceStreamResponse
+	42, // 18: raftmq.v1.Subscription.isolation:type_name -> raftmq.v1.IsolationLevel
+	9,  // 19: raftmq.v1.SubscribeRequest.subscription:type_name -> raftmq.v1.Subscription
+	39, // 20: raftmq.v1.SubscribeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	43, // 21: raftmq.v1.SubscribeResponse.batches:type_name -> raftmq.v1.StoredBatch
+	36, // 22: raftmq.v1.FetchRequest.max_wait:type_name -> google.protobuf.Duration
+	42, // 23: raftmq.v1.FetchRequest.isolation:type_name -> raftmq.v1.IsolationLevel
+	39, // 24: raftmq.v1.FetchResponse.header:type_name -> raftmq.v1.ResponseHeader
+	43, // 25: raftmq.v1.FetchResponse.batches:type_name -> raftmq.v1.StoredBatch
+	44, // 26: raftmq.v1.FetchResponse.records:type_name -> raftmq.v1.StoredRecord
+	13, // 27: raftmq.v1.FetchResponse.aborted:type_name -> raftmq.v1.AbortedTransaction
+	45, // 28: raftmq.v1.ListOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
+	45, // 29: raftmq.v1.PartitionOffsets.position_appended_at:type_name -> google.protobuf.Timestamp
+	39, // 30: raftmq.v1.ListOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	16, // 31: raftmq.v1.ListOffsetsResponse.partitions:type_name -> raftmq.v1.PartitionOffsets
+	39, // 32: raftmq.v1.InitProducerResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 33: raftmq.v1.DescribeProducersRequest.after:type_name -> raftmq.v1.ProducerPosition
+	45, // 34: raftmq.v1.ProducerInfo.last_appended:type_name -> google.protobuf.Timestamp
+	36, // 35: raftmq.v1.ProducerInfo.expires_in:type_name -> google.protobuf.Duration
+	22, // 36: raftmq.v1.PartitionProducers.producers:type_name -> raftmq.v1.ProducerInfo
+	39, // 37: raftmq.v1.DescribeProducersResponse.header:type_name -> raftmq.v1.ResponseHeader
+	23, // 38: raftmq.v1.DescribeProducersResponse.partitions:type_name -> raftmq.v1.PartitionProducers
+	21, // 39: raftmq.v1.DescribeProducersResponse.next:type_name -> raftmq.v1.ProducerPosition
+	27, // 40: raftmq.v1.TopicInfo.partitions:type_name -> raftmq.v1.PartitionInfo
+	36, // 41: raftmq.v1.TopicInfo.retention:type_name -> google.protobuf.Duration
+	36, // 42: raftmq.v1.TopicInfo.message_id_window:type_name -> google.protobuf.Duration
+	0,  // 43: raftmq.v1.TopicInfo.cleanup_policy:type_name -> raftmq.v1.CleanupPolicy
+	36, // 44: raftmq.v1.TopicInfo.delete_retention:type_name -> google.protobuf.Duration
+	36, // 45: raftmq.v1.TopicInfo.min_compaction_lag:type_name -> google.protobuf.Duration
+	36, // 46: raftmq.v1.TopicInfo.max_compaction_lag:type_name -> google.protobuf.Duration
+	29, // 47: raftmq.v1.TopicInfo.depth:type_name -> raftmq.v1.DepthLimit
+	36, // 48: raftmq.v1.TopicInfo.unused:type_name -> google.protobuf.Duration
+	36, // 49: raftmq.v1.TopicInfo.local_retention:type_name -> google.protobuf.Duration
+	36, // 50: raftmq.v1.DepthLimit.max_age:type_name -> google.protobuf.Duration
+	1,  // 51: raftmq.v1.DepthLimit.overflow:type_name -> raftmq.v1.OverflowPolicy
+	39, // 52: raftmq.v1.GetMetadataResponse.header:type_name -> raftmq.v1.ResponseHeader
+	26, // 53: raftmq.v1.GetMetadataResponse.nodes:type_name -> raftmq.v1.NodeInfo
+	28, // 54: raftmq.v1.GetMetadataResponse.topics:type_name -> raftmq.v1.TopicInfo
+	39, // 55: raftmq.v1.GetServerInfoResponse.header:type_name -> raftmq.v1.ResponseHeader
+	2,  // 56: raftmq.v1.Broker.Produce:input_type -> raftmq.v1.ProduceRequest
+	12, // 57: raftmq.v1.Broker.Fetch:input_type -> raftmq.v1.FetchRequest
+	6,  // 58: raftmq.v1.Broker.ProduceStream:input_type -> raftmq.v1.ProduceStreamRequest
+	10, // 59: raftmq.v1.Broker.Subscribe:input_type -> raftmq.v1.SubscribeRequest
+	15, // 60: raftmq.v1.Broker.ListOffsets:input_type -> raftmq.v1.ListOffsetsRequest
+	18, // 61: raftmq.v1.Broker.InitProducer:input_type -> raftmq.v1.InitProducerRequest
+	20, // 62: raftmq.v1.Broker.DescribeProducers:input_type -> raftmq.v1.DescribeProducersRequest
+	25, // 63: raftmq.v1.Broker.GetMetadata:input_type -> raftmq.v1.GetMetadataRequest
+	31, // 64: raftmq.v1.Broker.GetServerInfo:input_type -> raftmq.v1.GetServerInfoRequest
+	4,  // 65: raftmq.v1.Broker.Produce:output_type -> raftmq.v1.ProduceResponse
+	14, // 66: raftmq.v1.Broker.Fetch:output_type -> raftmq.v1.FetchResponse
+	8,  // 67: raftmq.v1.Broker.ProduceStream:output_type -> raftmq.v1.ProduceStreamResponse
+	11, // 68: raftmq.v1.Broker.Subscribe:output_type -> raftmq.v1.SubscribeResponse
+	17, // 69: raftmq.v1.Broker.ListOffsets:output_type -> raftmq.v1.ListOffsetsResponse
+	19, // 70: raftmq.v1.Broker.InitProducer:output_type -> raftmq.v1.InitProducerResponse
+	24, // 71: raftmq.v1.Broker.DescribeProducers:output_type -> raftmq.v1.DescribeProducersResponse
+	30, // 72: raftmq.v1.Broker.GetMetadata:output_type -> raftmq.v1.GetMetadataResponse
+	32, // 73: raftmq.v1.Broker.GetServerInfo:output_type -> raftmq.v1.GetServerInfoResponse
+	65, // [65:74] is the sub-list for method output_type
+	56, // [56:65] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_broker_proto_init() }
@@ -3368,27 +3456,27 @@ func file_raftmq_v1_broker_proto_init() {
 	}
 	file_raftmq_v1_types_proto_init()
 	file_raftmq_v1_broker_proto_msgTypes[0].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[2].OneofWrappers = []any{
+	file_raftmq_v1_broker_proto_msgTypes[3].OneofWrappers = []any{
 		(*PartitionResult_Receipt)(nil),
 		(*PartitionResult_Error)(nil),
 	}
-	file_raftmq_v1_broker_proto_msgTypes[5].OneofWrappers = []any{
+	file_raftmq_v1_broker_proto_msgTypes[6].OneofWrappers = []any{
 		(*ProduceStreamResponse_Response)(nil),
 		(*ProduceStreamResponse_Error)(nil),
 	}
-	file_raftmq_v1_broker_proto_msgTypes[6].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[9].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[13].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[19].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[25].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[7].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[10].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[14].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[20].OneofWrappers = []any{}
 	file_raftmq_v1_broker_proto_msgTypes[26].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_broker_proto_rawDesc), len(file_raftmq_v1_broker_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

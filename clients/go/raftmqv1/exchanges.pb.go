@@ -1221,8 +1221,10 @@ type PublishRequest struct {
 	MinMetadataVersion uint64 `protobuf:"varint,11,opt,name=min_metadata_version,json=minMetadataVersion,proto3" json:"min_metadata_version,omitempty"`
 	// Return each topic's result even if all topics have failed, instead of failing the call.
 	AlwaysReturnResults bool `protobuf:"varint,12,opt,name=always_return_results,json=alwaysReturnResults,proto3" json:"always_return_results,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// As in ProduceRequest.
+	DelaysMs      []uint64 `protobuf:"varint,13,rep,packed,name=delays_ms,json=delaysMs,proto3" json:"delays_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
@@ -1337,6 +1339,13 @@ func (x *PublishRequest) GetAlwaysReturnResults() bool {
 		return x.AlwaysReturnResults
 	}
 	return false
+}
+
+func (x *PublishRequest) GetDelaysMs() []uint64 {
+	if x != nil {
+		return x.DelaysMs
+	}
+	return nil
 }
 
 type TopicResult struct {
@@ -1466,6 +1475,297 @@ func (x *PublishResponse) GetMetadataVersion() uint64 {
 	return 0
 }
 
+type PublishManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 128 requests. Those with plain records and a message id can share log entries, unless they
+	// have `delays_ms` or a `timeout` of their own.
+	Items []*PublishManyItem `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
+	// The deadline of each request, as if it were a call. The default and the maximum is 300 s.
+	Timeout       *durationpb.Duration `protobuf:"bytes,2,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishManyRequest) Reset() {
+	*x = PublishManyRequest{}
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishManyRequest) ProtoMessage() {}
+
+func (x *PublishManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishManyRequest.ProtoReflect.Descriptor instead.
+func (*PublishManyRequest) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_exchanges_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *PublishManyRequest) GetItems() []*PublishManyItem {
+	if x != nil {
+		return x.Items
+	}
+	return nil
+}
+
+func (x *PublishManyRequest) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
+}
+
+type PublishManyItem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Request:
+	//
+	//	*PublishManyItem_Publish
+	//	*PublishManyItem_Produce
+	Request       isPublishManyItem_Request `protobuf_oneof:"request"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishManyItem) Reset() {
+	*x = PublishManyItem{}
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishManyItem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishManyItem) ProtoMessage() {}
+
+func (x *PublishManyItem) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishManyItem.ProtoReflect.Descriptor instead.
+func (*PublishManyItem) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_exchanges_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *PublishManyItem) GetRequest() isPublishManyItem_Request {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *PublishManyItem) GetPublish() *PublishRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PublishManyItem_Publish); ok {
+			return x.Publish
+		}
+	}
+	return nil
+}
+
+func (x *PublishManyItem) GetProduce() *ProduceRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PublishManyItem_Produce); ok {
+			return x.Produce
+		}
+	}
+	return nil
+}
+
+type isPublishManyItem_Request interface {
+	isPublishManyItem_Request()
+}
+
+type PublishManyItem_Publish struct {
+	Publish *PublishRequest `protobuf:"bytes,1,opt,name=publish,proto3,oneof"`
+}
+
+type PublishManyItem_Produce struct {
+	Produce *ProduceRequest `protobuf:"bytes,2,opt,name=produce,proto3,oneof"`
+}
+
+func (*PublishManyItem_Publish) isPublishManyItem_Request() {}
+
+func (*PublishManyItem_Produce) isPublishManyItem_Request() {}
+
+type PublishManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Results that have not been sent before, in any order.
+	Results       []*PublishManyResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishManyResponse) Reset() {
+	*x = PublishManyResponse{}
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishManyResponse) ProtoMessage() {}
+
+func (x *PublishManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishManyResponse.ProtoReflect.Descriptor instead.
+func (*PublishManyResponse) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_exchanges_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *PublishManyResponse) GetResults() []*PublishManyResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+type PublishManyResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The zero-based index of the request in `items`.
+	Position uint32 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	// What Publish or Produce would have returned.
+	//
+	// Types that are valid to be assigned to Result:
+	//
+	//	*PublishManyResult_Published
+	//	*PublishManyResult_Produced
+	//	*PublishManyResult_Error
+	Result        isPublishManyResult_Result `protobuf_oneof:"result"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishManyResult) Reset() {
+	*x = PublishManyResult{}
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishManyResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishManyResult) ProtoMessage() {}
+
+func (x *PublishManyResult) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_exchanges_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishManyResult.ProtoReflect.Descriptor instead.
+func (*PublishManyResult) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_exchanges_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *PublishManyResult) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *PublishManyResult) GetResult() isPublishManyResult_Result {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *PublishManyResult) GetPublished() *PublishResponse {
+	if x != nil {
+		if x, ok := x.Result.(*PublishManyResult_Published); ok {
+			return x.Published
+		}
+	}
+	return nil
+}
+
+func (x *PublishManyResult) GetProduced() *ProduceResponse {
+	if x != nil {
+		if x, ok := x.Result.(*PublishManyResult_Produced); ok {
+			return x.Produced
+		}
+	}
+	return nil
+}
+
+func (x *PublishManyResult) GetError() *Error {
+	if x != nil {
+		if x, ok := x.Result.(*PublishManyResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isPublishManyResult_Result interface {
+	isPublishManyResult_Result()
+}
+
+type PublishManyResult_Published struct {
+	Published *PublishResponse `protobuf:"bytes,2,opt,name=published,proto3,oneof"`
+}
+
+type PublishManyResult_Produced struct {
+	Produced *ProduceResponse `protobuf:"bytes,3,opt,name=produced,proto3,oneof"`
+}
+
+type PublishManyResult_Error struct {
+	Error *Error `protobuf:"bytes,4,opt,name=error,proto3,oneof"`
+}
+
+func (*PublishManyResult_Published) isPublishManyResult_Result() {}
+
+func (*PublishManyResult_Produced) isPublishManyResult_Result() {}
+
+func (*PublishManyResult_Error) isPublishManyResult_Result() {}
+
 var File_raftmq_v1_exchanges_proto protoreflect.FileDescriptor
 
 const file_raftmq_v1_exchanges_proto_rawDesc = "" +
@@ -1544,7 +1844,7 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\x12*\n" +
 	"\x05steps\x18\x03 \x03(\v2\x14.raftmq.v1.RouteStepR\x05steps\x12)\n" +
-	"\x10metadata_version\x18\x04 \x01(\x04R\x0fmetadataVersion\"\x8e\x04\n" +
+	"\x10metadata_version\x18\x04 \x01(\x04R\x0fmetadataVersion\"\xab\x04\n" +
 	"\x0ePublishRequest\x12\x1a\n" +
 	"\bexchange\x18\x01 \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\x02 \x01(\tR\n" +
@@ -1560,7 +1860,8 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\rpartition_key\x18\n" +
 	" \x01(\fH\x00R\fpartitionKey\x88\x01\x01\x120\n" +
 	"\x14min_metadata_version\x18\v \x01(\x04R\x12minMetadataVersion\x122\n" +
-	"\x15always_return_results\x18\f \x01(\bR\x13alwaysReturnResultsB\x10\n" +
+	"\x15always_return_results\x18\f \x01(\bR\x13alwaysReturnResults\x12\x1b\n" +
+	"\tdelays_ms\x18\r \x03(\x04R\bdelaysMsB\x10\n" +
 	"\x0e_partition_key\"\x87\x01\n" +
 	"\vTopicResult\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12&\n" +
@@ -1571,7 +1872,22 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\x0fPublishResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x120\n" +
 	"\aresults\x18\x02 \x03(\v2\x16.raftmq.v1.TopicResultR\aresults\x12)\n" +
-	"\x10metadata_version\x18\x03 \x01(\x04R\x0fmetadataVersion*\xb8\x01\n" +
+	"\x10metadata_version\x18\x03 \x01(\x04R\x0fmetadataVersion\"{\n" +
+	"\x12PublishManyRequest\x120\n" +
+	"\x05items\x18\x01 \x03(\v2\x1a.raftmq.v1.PublishManyItemR\x05items\x123\n" +
+	"\atimeout\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\x8a\x01\n" +
+	"\x0fPublishManyItem\x125\n" +
+	"\apublish\x18\x01 \x01(\v2\x19.raftmq.v1.PublishRequestH\x00R\apublish\x125\n" +
+	"\aproduce\x18\x02 \x01(\v2\x19.raftmq.v1.ProduceRequestH\x00R\aproduceB\t\n" +
+	"\arequest\"M\n" +
+	"\x13PublishManyResponse\x126\n" +
+	"\aresults\x18\x01 \x03(\v2\x1c.raftmq.v1.PublishManyResultR\aresults\"\xd9\x01\n" +
+	"\x11PublishManyResult\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12:\n" +
+	"\tpublished\x18\x02 \x01(\v2\x1a.raftmq.v1.PublishResponseH\x00R\tpublished\x128\n" +
+	"\bproduced\x18\x03 \x01(\v2\x1a.raftmq.v1.ProduceResponseH\x00R\bproduced\x12(\n" +
+	"\x05error\x18\x04 \x01(\v2\x10.raftmq.v1.ErrorH\x00R\x05errorB\b\n" +
+	"\x06result*\xb8\x01\n" +
 	"\fExchangeKind\x12\x1d\n" +
 	"\x19EXCHANGE_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14EXCHANGE_KIND_DIRECT\x10\x01\x12\x18\n" +
@@ -1582,7 +1898,7 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\vHeaderMatch\x12\x1c\n" +
 	"\x18HEADER_MATCH_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10HEADER_MATCH_ALL\x10\x01\x12\x14\n" +
-	"\x10HEADER_MATCH_ANY\x10\x022\x95\x04\n" +
+	"\x10HEADER_MATCH_ANY\x10\x022\xe7\x04\n" +
 	"\tExchanges\x12X\n" +
 	"\x0fDeclareExchange\x12!.raftmq.v1.DeclareExchangeRequest\x1a\".raftmq.v1.DeclareExchangeResponse\x12U\n" +
 	"\x0eDeleteExchange\x12 .raftmq.v1.DeleteExchangeRequest\x1a!.raftmq.v1.DeleteExchangeResponse\x127\n" +
@@ -1591,7 +1907,8 @@ const file_raftmq_v1_exchanges_proto_rawDesc = "" +
 	"\rListExchanges\x12\x1f.raftmq.v1.ListExchangesRequest\x1a .raftmq.v1.ListExchangesResponse\x12I\n" +
 	"\n" +
 	"TraceRoute\x12\x1c.raftmq.v1.TraceRouteRequest\x1a\x1d.raftmq.v1.TraceRouteResponse\x12@\n" +
-	"\aPublish\x12\x19.raftmq.v1.PublishRequest\x1a\x1a.raftmq.v1.PublishResponseB\x93\x01\n" +
+	"\aPublish\x12\x19.raftmq.v1.PublishRequest\x1a\x1a.raftmq.v1.PublishResponse\x12P\n" +
+	"\vPublishMany\x12\x1d.raftmq.v1.PublishManyRequest\x1a\x1e.raftmq.v1.PublishManyResponse(\x010\x01B\x93\x01\n" +
 	"\rcom.raftmq.v1B\x0eExchangesProtoP\x01Z-raftmq.invalid/raftmq.git/clients/go/raftmqv1\xa2\x02\x03RXX\xaa\x02\tRaftmq.V1\xca\x02\tRaftmq\\V1\xe2\x02\x15Raftmq\\V1\\GPBMetadata\xea\x02\n" +
 	"Raftmq::V1b\x06proto3"
 
@@ -1608,7 +1925,7 @@ func file_raftmq_v1_exchanges_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_exchanges_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_raftmq_v1_exchanges_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_raftmq_v1_exchanges_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_raftmq_v1_exchanges_proto_goTypes = []any{
 	(ExchangeKind)(0),               // 0: raftmq.v1.ExchangeKind
 	(HeaderMatch)(0),                // 1: raftmq.v1.HeaderMatch
@@ -1630,65 +1947,81 @@ var file_raftmq_v1_exchanges_proto_goTypes = []any{
 	(*PublishRequest)(nil),          // 17: raftmq.v1.PublishRequest
 	(*TopicResult)(nil),             // 18: raftmq.v1.TopicResult
 	(*PublishResponse)(nil),         // 19: raftmq.v1.PublishResponse
-	(*Header)(nil),                  // 20: raftmq.v1.Header
-	(*ResponseHeader)(nil),          // 21: raftmq.v1.ResponseHeader
-	(*Record)(nil),                  // 22: raftmq.v1.Record
-	(*RecordBatch)(nil),             // 23: raftmq.v1.RecordBatch
-	(Acks)(0),                       // 24: raftmq.v1.Acks
-	(*durationpb.Duration)(nil),     // 25: google.protobuf.Duration
-	(*Error)(nil),                   // 26: raftmq.v1.Error
-	(*PartitionResult)(nil),         // 27: raftmq.v1.PartitionResult
+	(*PublishManyRequest)(nil),      // 20: raftmq.v1.PublishManyRequest
+	(*PublishManyItem)(nil),         // 21: raftmq.v1.PublishManyItem
+	(*PublishManyResponse)(nil),     // 22: raftmq.v1.PublishManyResponse
+	(*PublishManyResult)(nil),       // 23: raftmq.v1.PublishManyResult
+	(*Header)(nil),                  // 24: raftmq.v1.Header
+	(*ResponseHeader)(nil),          // 25: raftmq.v1.ResponseHeader
+	(*Record)(nil),                  // 26: raftmq.v1.Record
+	(*RecordBatch)(nil),             // 27: raftmq.v1.RecordBatch
+	(Acks)(0),                       // 28: raftmq.v1.Acks
+	(*durationpb.Duration)(nil),     // 29: google.protobuf.Duration
+	(*Error)(nil),                   // 30: raftmq.v1.Error
+	(*PartitionResult)(nil),         // 31: raftmq.v1.PartitionResult
+	(*ProduceRequest)(nil),          // 32: raftmq.v1.ProduceRequest
+	(*ProduceResponse)(nil),         // 33: raftmq.v1.ProduceResponse
 }
 var file_raftmq_v1_exchanges_proto_depIdxs = []int32{
-	20, // 0: raftmq.v1.Binding.headers:type_name -> raftmq.v1.Header
+	24, // 0: raftmq.v1.Binding.headers:type_name -> raftmq.v1.Header
 	1,  // 1: raftmq.v1.Binding.match:type_name -> raftmq.v1.HeaderMatch
 	0,  // 2: raftmq.v1.ExchangeInfo.kind:type_name -> raftmq.v1.ExchangeKind
 	2,  // 3: raftmq.v1.ExchangeInfo.bindings:type_name -> raftmq.v1.Binding
 	0,  // 4: raftmq.v1.DeclareExchangeRequest.kind:type_name -> raftmq.v1.ExchangeKind
-	21, // 5: raftmq.v1.DeclareExchangeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 5: raftmq.v1.DeclareExchangeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	3,  // 6: raftmq.v1.DeclareExchangeResponse.exchange:type_name -> raftmq.v1.ExchangeInfo
-	21, // 7: raftmq.v1.DeleteExchangeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 7: raftmq.v1.DeleteExchangeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	2,  // 8: raftmq.v1.BindRequest.binding:type_name -> raftmq.v1.Binding
 	2,  // 9: raftmq.v1.BindRequest.replaced:type_name -> raftmq.v1.Binding
-	21, // 10: raftmq.v1.BindResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 10: raftmq.v1.BindResponse.header:type_name -> raftmq.v1.ResponseHeader
 	3,  // 11: raftmq.v1.BindResponse.exchange:type_name -> raftmq.v1.ExchangeInfo
 	2,  // 12: raftmq.v1.UnbindRequest.binding:type_name -> raftmq.v1.Binding
-	21, // 13: raftmq.v1.UnbindResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 13: raftmq.v1.UnbindResponse.header:type_name -> raftmq.v1.ResponseHeader
 	3,  // 14: raftmq.v1.UnbindResponse.exchange:type_name -> raftmq.v1.ExchangeInfo
-	21, // 15: raftmq.v1.ListExchangesResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 15: raftmq.v1.ListExchangesResponse.header:type_name -> raftmq.v1.ResponseHeader
 	3,  // 16: raftmq.v1.ListExchangesResponse.exchanges:type_name -> raftmq.v1.ExchangeInfo
-	20, // 17: raftmq.v1.TraceRouteRequest.headers:type_name -> raftmq.v1.Header
+	24, // 17: raftmq.v1.TraceRouteRequest.headers:type_name -> raftmq.v1.Header
 	2,  // 18: raftmq.v1.RouteStep.bindings:type_name -> raftmq.v1.Binding
-	21, // 19: raftmq.v1.TraceRouteResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 19: raftmq.v1.TraceRouteResponse.header:type_name -> raftmq.v1.ResponseHeader
 	15, // 20: raftmq.v1.TraceRouteResponse.steps:type_name -> raftmq.v1.RouteStep
-	20, // 21: raftmq.v1.PublishRequest.headers:type_name -> raftmq.v1.Header
-	22, // 22: raftmq.v1.PublishRequest.records:type_name -> raftmq.v1.Record
-	23, // 23: raftmq.v1.PublishRequest.batch:type_name -> raftmq.v1.RecordBatch
-	24, // 24: raftmq.v1.PublishRequest.acks:type_name -> raftmq.v1.Acks
-	25, // 25: raftmq.v1.PublishRequest.timeout:type_name -> google.protobuf.Duration
-	26, // 26: raftmq.v1.TopicResult.error:type_name -> raftmq.v1.Error
-	27, // 27: raftmq.v1.TopicResult.partitions:type_name -> raftmq.v1.PartitionResult
-	21, // 28: raftmq.v1.PublishResponse.header:type_name -> raftmq.v1.ResponseHeader
+	24, // 21: raftmq.v1.PublishRequest.headers:type_name -> raftmq.v1.Header
+	26, // 22: raftmq.v1.PublishRequest.records:type_name -> raftmq.v1.Record
+	27, // 23: raftmq.v1.PublishRequest.batch:type_name -> raftmq.v1.RecordBatch
+	28, // 24: raftmq.v1.PublishRequest.acks:type_name -> raftmq.v1.Acks
+	29, // 25: raftmq.v1.PublishRequest.timeout:type_name -> google.protobuf.Duration
+	30, // 26: raftmq.v1.TopicResult.error:type_name -> raftmq.v1.Error
+	31, // 27: raftmq.v1.TopicResult.partitions:type_name -> raftmq.v1.PartitionResult
+	25, // 28: raftmq.v1.PublishResponse.header:type_name -> raftmq.v1.ResponseHeader
 	18, // 29: raftmq.v1.PublishResponse.results:type_name -> raftmq.v1.TopicResult
-	4,  // 30: raftmq.v1.Exchanges.DeclareExchange:input_type -> raftmq.v1.DeclareExchangeRequest
-	6,  // 31: raftmq.v1.Exchanges.DeleteExchange:input_type -> raftmq.v1.DeleteExchangeRequest
-	8,  // 32: raftmq.v1.Exchanges.Bind:input_type -> raftmq.v1.BindRequest
-	10, // 33: raftmq.v1.Exchanges.Unbind:input_type -> raftmq.v1.UnbindRequest
-	12, // 34: raftmq.v1.Exchanges.ListExchanges:input_type -> raftmq.v1.ListExchangesRequest
-	14, // 35: raftmq.v1.Exchanges.TraceRoute:input_type -> raftmq.v1.TraceRouteRequest
-	17, // 36: raftmq.v1.Exchanges.Publish:input_type -> raftmq.v1.PublishRequest
-	5,  // 37: raftmq.v1.Exchanges.DeclareExchange:output_type -> raftmq.v1.DeclareExchangeResponse
-	7,  // 38: raftmq.v1.Exchanges.DeleteExchange:output_type -> raftmq.v1.DeleteExchangeResponse
-	9,  // 39: raftmq.v1.Exchanges.Bind:output_type -> raftmq.v1.BindResponse
-	11, // 40: raftmq.v1.Exchanges.Unbind:output_type -> raftmq.v1.UnbindResponse
-	13, // 41: raftmq.v1.Exchanges.ListExchanges:output_type -> raftmq.v1.ListExchangesResponse
-	16, // 42: raftmq.v1.Exchanges.TraceRoute:output_type -> raftmq.v1.TraceRouteResponse
-	19, // 43: raftmq.v1.Exchanges.Publish:output_type -> raftmq.v1.PublishResponse
-	37, // [37:44] is the sub-list for method output_type
-	30, // [30:37] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	21, // 30: raftmq.v1.PublishManyRequest.items:type_name -> raftmq.v1.PublishManyItem
+	29, // 31: raftmq.v1.PublishManyRequest.timeout:type_name -> google.protobuf.Duration
+	17, // 32: raftmq.v1.PublishManyItem.publish:type_name -> raftmq.v1.PublishRequest
+	32, // 33: raftmq.v1.PublishManyItem.produce:type_name -> raftmq.v1.ProduceRequest
+	23, // 34: raftmq.v1.PublishManyResponse.results:type_name -> raftmq.v1.PublishManyResult
+	19, // 35: raftmq.v1.PublishManyResult.published:type_name -> raftmq.v1.PublishResponse
+	33, // 36: raftmq.v1.PublishManyResult.produced:type_name -> raftmq.v1.ProduceResponse
+	30, // 37: raftmq.v1.PublishManyResult.error:type_name -> raftmq.v1.Error
+	4,  // 38: raftmq.v1.Exchanges.DeclareExchange:input_type -> raftmq.v1.DeclareExchangeRequest
+	6,  // 39: raftmq.v1.Exchanges.DeleteExchange:input_type -> raftmq.v1.DeleteExchangeRequest
+	8,  // 40: raftmq.v1.Exchanges.Bind:input_type -> raftmq.v1.BindRequest
+	10, // 41: raftmq.v1.Exchanges.Unbind:input_type -> raftmq.v1.UnbindRequest
+	12, // 42: raftmq.v1.Exchanges.ListExchanges:input_type -> raftmq.v1.ListExchangesRequest
+	14, // 43: raftmq.v1.Exchanges.TraceRoute:input_type -> raftmq.v1.TraceRouteRequest
+	17, // 44: raftmq.v1.Exchanges.Publish:input_type -> raftmq.v1.PublishRequest
+	20, // 45: raftmq.v1.Exchanges.PublishMany:input_type -> raftmq.v1.PublishManyRequest
+	5,  // 46: raftmq.v1.Exchanges.DeclareExchange:output_type -> raftmq.v1.DeclareExchangeResponse
+	7,  // 47: raftmq.v1.Exchanges.DeleteExchange:output_type -> raftmq.v1.DeleteExchangeResponse
+	9,  // 48: raftmq.v1.Exchanges.Bind:output_type -> raftmq.v1.BindResponse
+	11, // 49: raftmq.v1.Exchanges.Unbind:output_type -> raftmq.v1.UnbindResponse
+	13, // 50: raftmq.v1.Exchanges.ListExchanges:output_type -> raftmq.v1.ListExchangesResponse
+	16, // 51: raftmq.v1.Exchanges.TraceRoute:output_type -> raftmq.v1.TraceRouteResponse
+	19, // 52: raftmq.v1.Exchanges.Publish:output_type -> raftmq.v1.PublishResponse
+	22, // 53: raftmq.v1.Exchanges.PublishMany:output_type -> raftmq.v1.PublishManyResponse
+	46, // [46:54] is the sub-list for method output_type
+	38, // [38:46] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_exchanges_proto_init() }
@@ -1704,13 +2037,22 @@ func file_raftmq_v1_exchanges_proto_init() {
 	}
 	file_raftmq_v1_exchanges_proto_msgTypes[2].OneofWrappers = []any{}
 	file_raftmq_v1_exchanges_proto_msgTypes[15].OneofWrappers = []any{}
+	file_raftmq_v1_exchanges_proto_msgTypes[19].OneofWrappers = []any{
+		(*PublishManyItem_Publish)(nil),
+		(*PublishManyItem_Produce)(nil),
+	}
+	file_raftmq_v1_exchanges_proto_msgTypes[21].OneofWrappers = []any{
+		(*PublishManyResult_Published)(nil),
+		(*PublishManyResult_Produced)(nil),
+		(*PublishManyResult_Error)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_exchanges_proto_rawDesc), len(file_raftmq_v1_exchanges_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   18,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,6 +26,7 @@ const (
 	Exchanges_ListExchanges_FullMethodName   = "/raftmq.v1.Exchanges/ListExchanges"
 	Exchanges_TraceRoute_FullMethodName      = "/raftmq.v1.Exchanges/TraceRoute"
 	Exchanges_Publish_FullMethodName         = "/raftmq.v1.Exchanges/Publish"
+	Exchanges_PublishMany_FullMethodName     = "/raftmq.v1.Exchanges/PublishMany"
 )
 
 // ExchangesClient is the client API for Exchanges service.
@@ -54,6 +55,11 @@ type ExchangesClient interface {
 	// the call fails with the error of one of them. Retrying with the same `message_id` completes what
 	// is missing without duplicates. Any node routes, using its own copy of the bindings.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
+	// Handles several Publish and Produce requests at once, which costs much less than a call for
+	// each. The client sends one message, and the stream ends when every request has its result.
+	// Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+	// does not delay the results of the others. They are appended in no particular order.
+	PublishMany(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishManyRequest, PublishManyResponse], error)
 }
 
 type exchangesClient struct {
@@ -134,6 +140,19 @@ func (c *exchangesClient) Publish(ctx context.Context, in *PublishRequest, opts 
 	return out, nil
 }
 
+func (c *exchangesClient) PublishMany(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishManyRequest, PublishManyResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Exchanges_ServiceDesc.Streams[0], Exchanges_PublishMany_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[PublishManyRequest, PublishManyResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Exchanges_PublishManyClient = grpc.BidiStreamingClient[PublishManyRequest, PublishManyResponse]
+
 // ExchangesServer is the server API for Exchanges service.
 // All implementations must embed UnimplementedExchangesServer
 // for forward compatibility.
@@ -160,6 +179,11 @@ type ExchangesServer interface {
 	// the call fails with the error of one of them. Retrying with the same `message_id` completes what
 	// is missing without duplicates. Any node routes, using its own copy of the bindings.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
+	// Handles several Publish and Produce requests at once, which costs much less than a call for
+	// each. The client sends one message, and the stream ends when every request has its result.
+	// Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+	// does not delay the results of the others. They are appended in no particular order.
+	PublishMany(grpc.BidiStreamingServer[PublishManyRequest, PublishManyResponse]) error
 	mustEmbedUnimplementedExchangesServer()
 }
 
@@ -190,6 +214,9 @@ func (UnimplementedExchangesServer) TraceRoute(context.Context, *TraceRouteReque
 }
 func (UnimplementedExchangesServer) Publish(context.Context, *PublishRequest) (*PublishResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Publish not implemented")
+}
+func (UnimplementedExchangesServer) PublishMany(grpc.BidiStreamingServer[PublishManyRequest, PublishManyResponse]) error {
+	return status.Error(codes.Unimplemented, "method PublishMany not implemented")
 }
 func (UnimplementedExchangesServer) mustEmbedUnimplementedExchangesServer() {}
 func (UnimplementedExchangesServer) testEmbeddedByValue()                   {}
@@ -338,6 +365,13 @@ func _Exchanges_Publish_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Exchanges_PublishMany_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(ExchangesServer).PublishMany(&grpc.GenericServerStream[PublishManyRequest, PublishManyResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Exchanges_PublishManyServer = grpc.BidiStreamingServer[PublishManyRequest, PublishManyResponse]
+
 // Exchanges_ServiceDesc is the grpc.ServiceDesc for Exchanges service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -374,6 +408,13 @@ var Exchanges_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Exchanges_Publish_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "PublishMany",
+			Handler:       _Exchanges_PublishMany_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+	},
 	Metadata: "raftmq/v1/exchanges.proto",
 }

@@ -1637,7 +1637,9 @@ type AckAndPublishRequest struct {
 	Acks Acks `protobuf:"varint,6,opt,name=acks,proto3,enum=raftmq.v1.Acks" json:"acks,omitempty"`
 	// How long the server may wait, 10 s by default. Under OVERFLOW_POLICY_BLOCK this includes
 	// queueing with producers for capacity. Leases are not extended meanwhile.
-	Timeout       *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	Timeout *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	// As in ProduceRequest, so that the request can be repeated with a later `deliver_at_ms`.
+	DelaysMs      []uint64 `protobuf:"varint,8,rep,packed,name=delays_ms,json=delaysMs,proto3" json:"delays_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1717,6 +1719,13 @@ func (x *AckAndPublishRequest) GetAcks() Acks {
 func (x *AckAndPublishRequest) GetTimeout() *durationpb.Duration {
 	if x != nil {
 		return x.Timeout
+	}
+	return nil
+}
+
+func (x *AckAndPublishRequest) GetDelaysMs() []uint64 {
+	if x != nil {
+		return x.DelaysMs
 	}
 	return nil
 }
@@ -5754,7 +5763,7 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\vAckResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x125\n" +
 	"\bfailures\x18\x02 \x03(\v2\x19.raftmq.v1.VerdictFailureR\bfailures\x12+\n" +
-	"\x11already_processed\x18\x03 \x03(\rR\x10alreadyProcessed\"\x88\x02\n" +
+	"\x11already_processed\x18\x03 \x03(\rR\x10alreadyProcessed\"\xa5\x02\n" +
 	"\x14AckAndPublishRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -5762,7 +5771,8 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\x0eprocessed_keys\x18\x04 \x03(\fR\rprocessedKeys\x12+\n" +
 	"\arecords\x18\x05 \x03(\v2\x11.raftmq.v1.RecordR\arecords\x12#\n" +
 	"\x04acks\x18\x06 \x01(\x0e2\x0f.raftmq.v1.AcksR\x04acks\x123\n" +
-	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\xa5\x01\n" +
+	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1b\n" +
+	"\tdelays_ms\x18\b \x03(\x04R\bdelaysMs\"\xa5\x01\n" +
 	"\x15AckAndPublishResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12,\n" +
 	"\areceipt\x18\x02 \x01(\v2\x12.raftmq.v1.ReceiptR\areceipt\x12+\n" +

@@ -645,9 +645,9 @@ type Record struct {
 	OffsetDelta *uint32 `protobuf:"varint,5,opt,name=offset_delta,json=offsetDelta,proto3,oneof" json:"offset_delta,omitempty"`
 	// These three fields are for queues. The message is not delivered before `deliver_at_ms` or after
 	// `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
-	// like seconds are rejected. `priority` is 0 to 255. Higher priorities are delivered first among
-	// a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not flag
-	// priorities. Before cluster version 13, priorities above 9 count as 9.
+	// like seconds or durations are rejected. `priority` is 0 to 255. Higher priorities are delivered
+	// first among a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not
+	// flag priorities. Before cluster version 13, priorities above 9 count as 9.
 	DeliverAtMs int64  `protobuf:"varint,6,opt,name=deliver_at_ms,json=deliverAtMs,proto3" json:"deliver_at_ms,omitempty"`
 	ExpiresAtMs int64  `protobuf:"varint,7,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	Priority    uint32 `protobuf:"varint,8,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -1183,9 +1183,9 @@ type Receipt struct {
 	QueueUs       uint32 `protobuf:"varint,10,opt,name=queue_us,json=queueUs,proto3" json:"queue_us,omitempty"`
 	SyncUs        uint32 `protobuf:"varint,11,opt,name=sync_us,json=syncUs,proto3" json:"sync_us,omitempty"`
 	ReplicationUs uint32 `protobuf:"varint,12,opt,name=replication_us,json=replicationUs,proto3" json:"replication_us,omitempty"`
-	// With `record_ids`, one entry per record. The fields above then describe the newly appended
-	// records. If there were none, `duplicate` is set, `count` is 0, and the rest describes the
-	// newest original.
+	// With `record_ids`, one entry per record, and with `parts`, one per part. The fields above then
+	// describe the newly appended records. If there were none, `duplicate` is set, `count` is 0, and
+	// the rest describes the newest original.
 	Places []*RecordPlace `protobuf:"bytes,13,rep,name=places,proto3" json:"places,omitempty"`
 	// The id of the topic that the offsets belong to. A topic that is created again under the same name has another id.
 	TopicId       uint64 `protobuf:"varint,14,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -1321,13 +1321,16 @@ func (x *Receipt) GetTopicId() uint64 {
 	return 0
 }
 
-// The location of the record with a given id.
+// The location of the record with a given id, or of the first record of a part.
 type RecordPlace struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Offset uint64                 `protobuf:"varint,1,opt,name=offset,proto3" json:"offset,omitempty"`
 	// An earlier record has this id, and `offset` refers to that one.
-	Duplicate     bool  `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
-	AppendTimeMs  int64 `protobuf:"varint,3,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	Duplicate    bool  `protobuf:"varint,2,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	AppendTimeMs int64 `protobuf:"varint,3,opt,name=append_time_ms,json=appendTimeMs,proto3" json:"append_time_ms,omitempty"`
+	// For a part that is a duplicate, these two fields of the original's receipt.
+	LeaderEpoch   uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	LogIndex      uint64 `protobuf:"varint,5,opt,name=log_index,json=logIndex,proto3" json:"log_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1379,6 +1382,20 @@ func (x *RecordPlace) GetDuplicate() bool {
 func (x *RecordPlace) GetAppendTimeMs() int64 {
 	if x != nil {
 		return x.AppendTimeMs
+	}
+	return 0
+}
+
+func (x *RecordPlace) GetLeaderEpoch() uint64 {
+	if x != nil {
+		return x.LeaderEpoch
+	}
+	return 0
+}
+
+func (x *RecordPlace) GetLogIndex() uint64 {
+	if x != nil {
+		return x.LogIndex
 	}
 	return 0
 }
@@ -1489,11 +1506,13 @@ const file_raftmq_v1_types_proto_rawDesc = "" +
 	"\x0ereplication_us\x18\f \x01(\rR\rreplicationUs\x12.\n" +
 	"\x06places\x18\r \x03(\v2\x16.raftmq.v1.RecordPlaceR\x06places\x12\x19\n" +
 	"\btopic_id\x18\x0e \x01(\x04R\atopicIdB\x0e\n" +
-	"\f_base_offset\"i\n" +
+	"\f_base_offset\"\xa9\x01\n" +
 	"\vRecordPlace\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12\x1c\n" +
 	"\tduplicate\x18\x02 \x01(\bR\tduplicate\x12$\n" +
-	"\x0eappend_time_ms\x18\x03 \x01(\x03R\fappendTimeMs*[\n" +
+	"\x0eappend_time_ms\x18\x03 \x01(\x03R\fappendTimeMs\x12!\n" +
+	"\fleader_epoch\x18\x04 \x01(\x04R\vleaderEpoch\x12\x1b\n" +
+	"\tlog_index\x18\x05 \x01(\x04R\blogIndex*[\n" +
 	"\x04Acks\x12\x14\n" +
 	"\x10ACKS_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bACKS_ALL\x10\x01\x12\x0f\n" +

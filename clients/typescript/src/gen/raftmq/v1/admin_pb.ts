@@ -1012,9 +1012,9 @@ export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@_
 
 /**
  * A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
- * over the limit, and requests on a ProduceStream, fail with QUOTA_EXCEEDED (RESOURCE_EXHAUSTED)
- * and a time to wait. Other streams are slowed down instead. Admin and Cluster calls are not
- * counted. A limit of 0 means unlimited.
+ * over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
+ * (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
+ * Cluster calls are not counted. A limit of 0 means unlimited.
  *
  * @generated from message raftmq.v1.Quota
  */
@@ -1029,7 +1029,8 @@ export type Quota = Message<"raftmq.v1.Quota"> & {
   clientId: string;
 
   /**
-   * Request bytes per second for Produce, ProduceStream, Publish, AckAndPublish and Work.
+   * Request bytes per second for Produce, ProduceStream, Publish, PublishMany, AckAndPublish and
+   * Work.
    *
    * @generated from field: uint64 produce_bytes_per_s = 2;
    */

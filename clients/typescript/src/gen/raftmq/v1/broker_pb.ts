@@ -6,7 +6,7 @@ import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobu
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Duration, Timestamp } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_duration, file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
-import type { Acks, Error, IsolationLevel, Receipt, Record, RecordBatch, ResponseHeader, StoredBatch, StoredRecord, Transaction } from "./types_pb.js";
+import type { Acks, Error, IsolationLevel, Receipt, Record, RecordBatch, RecordSet, ResponseHeader, StoredBatch, StoredRecord, Transaction } from "./types_pb.js";
 import { file_raftmq_v1_types } from "./types_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file raftmq/v1/broker.proto.
  */
 export const file_raftmq_v1_broker: GenFile = /*@__PURE__*/
-  fileDesc("ChZyYWZ0bXEvdjEvYnJva2VyLnByb3RvEglyYWZ0bXEudjEi0wMKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhYKCXBhcnRpdGlvbhgCIAEoDUgAiAEBEiUKBWJhdGNoGAMgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEh0KBGFja3MYBSABKA4yDy5yYWZ0bXEudjEuQWNrcxIqCgd0aW1lb3V0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm5vX2ZvcndhcmQYByABKAgSHAoPZXhwZWN0ZWRfb2Zmc2V0GAggASgESAGIAQESEgoKbWVzc2FnZV9pZBgJIAEoCRIrCgt0cmFuc2FjdGlvbhgKIAEoCzIWLnJhZnRtcS52MS5UcmFuc2FjdGlvbhISCgpyZWNvcmRfaWRzGAsgAygJEhkKEWZvcm1lcl9yZWNvcmRfaWRzGAwgAygJEhcKD3Jlc3VtZV9zZXF1ZW5jZRgPIAEoCBIQCgh0b3BpY19pZBgQIAEoBBIVCg1jaGVja19yZWNvcmRzGBEgASgIQgwKCl9wYXJ0aXRpb25CEgoQX2V4cGVjdGVkX29mZnNldCKmAQoPUHJvZHVjZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIjCgdyZWNlaXB0GAIgASgLMhIucmFmdG1xLnYxLlJlY2VpcHQSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSKwoHcmVzdWx0cxgEIAMoCzIaLnJhZnRtcS52MS5QYXJ0aXRpb25SZXN1bHQiqgEKD1BhcnRpdGlvblJlc3VsdBIRCglwYXJ0aXRpb24YASABKA0SGAoQcmVjb3JkX3Bvc2l0aW9ucxgCIAMoDRIlCgdyZWNlaXB0GAMgASgLMhIucmFmdG1xLnYxLlJlY2VpcHRIABIhCgVlcnJvchgEIAEoCzIQLnJhZnRtcS52MS5FcnJvckgAEhYKDmhpZ2hfd2F0ZXJtYXJrGAUgASgEQggKBnJlc3VsdCKfAQoUUHJvZHVjZVN0cmVhbVJlcXVlc3QSFgoOY29ycmVsYXRpb25faWQYASABKAQSKgoHcHJvZHVjZRgCIAEoCzIZLnJhZnRtcS52MS5Qcm9kdWNlUmVxdWVzdBIUCgxqb2luX3Jlc3VsdHMYAyABKAgSLQoEbW9yZRgEIAMoCzIfLnJhZnRtcS52MS5Kb2luZWRQcm9kdWNlUmVxdWVzdCJaChRKb2luZWRQcm9kdWNlUmVxdWVzdBIWCg5jb3JyZWxhdGlvbl9pZBgBIAEoBBIqCgdwcm9kdWNlGAIgASgLMhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0ItIBChVQcm9kdWNlU3RyZWFtUmVzcG9uc2USFgoOY29ycmVsYXRpb25faWQYASABKAQSLgoIcmVzcG9uc2UYAiABKAsyGi5yYWZ0bXEudjEuUHJvZHVjZVJlc3BvbnNlSAASIQoFZXJyb3IYAyABKAsyEC5yYWZ0bXEudjEuRXJyb3JIABIuCgRtb3JlGAQgAygLMiAucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXNwb25zZRIUCgxhY2NlcHRzX21vcmUYBSABKAhCCAoGcmVzdWx0ItEBCgxTdWJzY3JpcHRpb24SDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESLAoJaXNvbGF0aW9uGAQgASgOMhkucmFmdG1xLnYxLklzb2xhdGlvbkxldmVsEhIKCm5vX2ZvcndhcmQYBSABKAgSEwoLYW55X3JlcGxpY2EYBiABKAgSFQoNa2Fma2FfYmF0Y2hlcxgHIAEoCEIMCgpfcGFydGl0aW9uQgkKB19vZmZzZXQiYQoQU3Vic2NyaWJlUmVxdWVzdBItCgxzdWJzY3JpcHRpb24YASABKAsyFy5yYWZ0bXEudjEuU3Vic2NyaXB0aW9uEg8KB3JlY29yZHMYAiABKAQSDQoFYnl0ZXMYAyABKAQi0AEKEVN1YnNjcmliZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCgdiYXRjaGVzGAIgAygLMhYucmFmdG1xLnYxLlN0b3JlZEJhdGNoEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgEIAEoBBIYChBsb2dfc3RhcnRfb2Zmc2V0GAUgASgEEhMKC25leHRfb2Zmc2V0GAYgASgESgQIBxAIIvcCCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESEQoJbWF4X2J5dGVzGAQgASgNEhEKCW1pbl9ieXRlcxgFIAEoDRIrCghtYXhfd2FpdBgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIsCglpc29sYXRpb24YByABKA4yGS5yYWZ0bXEudjEuSXNvbGF0aW9uTGV2ZWwSEgoKbm9fZm9yd2FyZBgIIAEoCBISCgptaW5fb2Zmc2V0GAkgASgEEhMKC2FueV9yZXBsaWNhGAogASgIEhUKDXBsYWluX3JlY29yZHMYCyABKAgSEAoIdG9waWNfaWQYDCABKAQSFQoNa2Fma2FfYmF0Y2hlcxgNIAEoCBIUCgx3aXRoX2Fib3J0ZWQYDiABKAhCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0Ij8KEkFib3J0ZWRUcmFuc2FjdGlvbhITCgtwcm9kdWNlcl9pZBgBIAEoBBIUCgxmaXJzdF9vZmZzZXQYAiABKAQioAIKDUZldGNoUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKB2JhdGNoZXMYAiADKAsyFi5yYWZ0bXEudjEuU3RvcmVkQmF0Y2gSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSGgoSbGFzdF9zdGFibGVfb2Zmc2V0GAQgASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYBSABKAQSEwoLbmV4dF9vZmZzZXQYBiABKAQSKAoHcmVjb3JkcxgHIAMoCzIXLnJhZnRtcS52MS5TdG9yZWRSZWNvcmQSLgoHYWJvcnRlZBgIIAMoCzIdLnJhZnRtcS52MS5BYm9ydGVkVHJhbnNhY3Rpb24ipgEKEkxpc3RPZmZzZXRzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRISCgpwYXJ0aXRpb25zGAIgAygNEi8KC2FwcGVuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCglwb3NpdGlvbnMYBCADKAQSEAoIdG9waWNfaWQYBSABKAQSFwoPYXNfZmFyX2FzX2tub3duGAYgASgIIpcCChBQYXJ0aXRpb25PZmZzZXRzEhEKCXBhcnRpdGlvbhgBIAEoDRIYChBsb2dfc3RhcnRfb2Zmc2V0GAIgASgEEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhQKDGxlYWRlcl9lcG9jaBgEIAEoBBIfChJvZmZzZXRfYXBwZW5kZWRfYXQYBSABKARIAIgBARI4ChRwb3NpdGlvbl9hcHBlbmRlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGgoSZ3JvdXBfc3RhcnRfb2Zmc2V0GAcgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgIIAEoBEIVChNfb2Zmc2V0X2FwcGVuZGVkX2F0InEKE0xpc3RPZmZzZXRzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEi8KCnBhcnRpdGlvbnMYAiADKAsyGy5yYWZ0bXEudjEuUGFydGl0aW9uT2Zmc2V0cyJRChNJbml0UHJvZHVjZXJSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAEgASgEEhYKDnByb2R1Y2VyX2Vwb2NoGAIgASgNEg0KBWNvdW50GAMgASgNIn0KFEluaXRQcm9kdWNlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchITCgtwcm9kdWNlcl9pZBgCIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgDIAEoDRINCgVjb3VudBgEIAEoDSKRAQoYRGVzY3JpYmVQcm9kdWNlcnNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhIKCnBhcnRpdGlvbnMYAiADKA0SEwoLcHJvZHVjZXJfaWQYAyABKAQSEQoJcGFnZV9zaXplGAQgASgNEioKBWFmdGVyGAUgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iOgoQUHJvZHVjZXJQb3NpdGlvbhIRCglwYXJ0aXRpb24YASABKA0SEwoLcHJvZHVjZXJfaWQYAiABKAQipQIKDFByb2R1Y2VySW5mbxITCgtwcm9kdWNlcl9pZBgBIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgCIAEoDRIWCg5maXJzdF9zZXF1ZW5jZRgDIAEoBBIVCg1sYXN0X3NlcXVlbmNlGAQgASgEEhMKC2xhc3Rfb2Zmc2V0GAUgASgEEjEKDWxhc3RfYXBwZW5kZWQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmV4cGlyZXNfaW4YByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SJQoYdHJhbnNhY3Rpb25fZmlyc3Rfb2Zmc2V0GAggASgESACIAQFCGwoZX3RyYW5zYWN0aW9uX2ZpcnN0X29mZnNldCJpChJQYXJ0aXRpb25Qcm9kdWNlcnMSEQoJcGFydGl0aW9uGAEgASgNEhQKDGxlYWRlcl9lcG9jaBgCIAEoBBIqCglwcm9kdWNlcnMYAyADKAsyFy5yYWZ0bXEudjEuUHJvZHVjZXJJbmZvIqQBChlEZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIxCgpwYXJ0aXRpb25zGAIgAygLMh0ucmFmdG1xLnYxLlBhcnRpdGlvblByb2R1Y2VycxIpCgRuZXh0GAMgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iJAoSR2V0TWV0YWRhdGFSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCSJtCghOb2RlSW5mbxIPCgdub2RlX2lkGAEgASgNEgwKBGhvc3QYAiABKAkSDAoEcG9ydBgDIAEoDRIMCgRyYWNrGAQgASgJEg4KBmZlbmNlZBgFIAEoCBIWCg5wYXJlbnRfbm9kZV9pZBg8IAEoDSKXAQoNUGFydGl0aW9uSW5mbxIRCglwYXJ0aXRpb24YASABKA0SEAoIZ3JvdXBfaWQYAiABKAQSFgoObGVhZGVyX25vZGVfaWQYAyABKA0SFAoMbGVhZGVyX2Vwb2NoGAQgASgEEhAKCHJlcGxpY2FzGAUgAygNEg8KB2luX3N5bmMYBiADKA0SEAoIaXNfYWRkZWQYByABKAgi0wcKCVRvcGljSW5mbxIMCgRuYW1lGAEgASgJEhAKCHRvcGljX2lkGAIgASgEEiwKCnBhcnRpdGlvbnMYAyADKAsyGC5yYWZ0bXEudjEuUGFydGl0aW9uSW5mbxIaChJyZXBsaWNhdGlvbl9mYWN0b3IYBCABKA0SGwoTaGFzX2Nob3Nlbl9yZXBsaWNhcxhuIAEoCBIcChRtaW5faW5fc3luY19yZXBsaWNhcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SEgoKaGFzaF9zbG90cxgHIAEoDRIsCglyZXRlbnRpb24YCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmV0ZW50aW9uX2J5dGVzGAkgASgEEjQKEW1lc3NhZ2VfaWRfd2luZG93GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh8KF21lc3NhZ2VfaWRfd2luZG93X2NvdW50GAsgASgEEg8KB3ZlcnNpb24YDCABKAQSFgoOa2Fma2Ffc2V0dGluZ3MYDSABKAkSMAoOY2xlYW51cF9wb2xpY3kYDiABKA4yGC5yYWZ0bXEudjEuQ2xlYW51cFBvbGljeRIzChBkZWxldGVfcmV0ZW50aW9uGA8gASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEm1pbl9jb21wYWN0aW9uX2xhZxgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhI1ChJtYXhfY29tcGFjdGlvbl9sYWcYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoRbWluX2RpcnR5X3BlcmNlbnQYEiABKA1IAIgBARIkCgVkZXB0aBgUIAEoCzIVLnJhZnRtcS52MS5EZXB0aExpbWl0EhAKCGludGVybmFsGBUgASgIEhUKDWFtcXBfc2V0dGluZ3MYFiABKAkSKQoGdW51c2VkGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDHNxc19zZXR0aW5ncxgYIAEoCRIVCg1taXJyb3Jfc291cmNlGFogASgJEg4KBnRpZXJlZBhkIAEoCBIyCg9sb2NhbF9yZXRlbnRpb24YZSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHQoVbG9jYWxfcmV0ZW50aW9uX2J5dGVzGGYgASgEEhgKEGtlZXBzX3VuZmluaXNoZWQYZyABKAhCFAoSX21pbl9kaXJ0eV9wZXJjZW50IvUBCgpEZXB0aExpbWl0EhgKC21heF9yZWNvcmRzGAEgASgESACIAQESFgoJbWF4X2J5dGVzGAIgASgESAGIAQESKgoHbWF4X2FnZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIwCghvdmVyZmxvdxgEIAEoDjIZLnJhZnRtcS52MS5PdmVyZmxvd1BvbGljeUgCiAEBEhoKDXNhbXBsZV9vbmVfaW4YBSABKA1IA4gBAUIOCgxfbWF4X3JlY29yZHNCDAoKX21heF9ieXRlc0ILCglfb3ZlcmZsb3dCEAoOX3NhbXBsZV9vbmVfaW4i0QEKE0dldE1ldGFkYXRhUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEiIKBW5vZGVzGAIgAygLMhMucmFmdG1xLnYxLk5vZGVJbmZvEiQKBnRvcGljcxgDIAMoCzIULnJhZnRtcS52MS5Ub3BpY0luZm8SGgoSY29udHJvbGxlcl9ub2RlX2lkGAQgASgNEhgKEG1ldGFkYXRhX3ZlcnNpb24YBSABKAQSDwoHdGltZV9tcxgGIAEoAyIWChRHZXRTZXJ2ZXJJbmZvUmVxdWVzdCK/AQoVR2V0U2VydmVySW5mb1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIPCgd2ZXJzaW9uGAIgASgJEhEKCWFwaV9sZXZlbBgDIAEoDRISCgpib290X2NvdW50GAQgASgEEhkKEW1heF9tZXNzYWdlX2J5dGVzGAUgASgNEhcKD21heF9iYXRjaF9ieXRlcxgGIAEoDRIPCgd1bnJlYWR5GAcgAygJKokBCg1DbGVhbnVwUG9saWN5Eh4KGkNMRUFOVVBfUE9MSUNZX1VOU1BFQ0lGSUVEEAASGQoVQ0xFQU5VUF9QT0xJQ1lfREVMRVRFEAESGgoWQ0xFQU5VUF9QT0xJQ1lfQ09NUEFDVBACEiEKHUNMRUFOVVBfUE9MSUNZX0NPTVBBQ1RfREVMRVRFEAMqzwEKDk92ZXJmbG93UG9saWN5Eh8KG09WRVJGTE9XX1BPTElDWV9VTlNQRUNJRklFRBAAEhoKFk9WRVJGTE9XX1BPTElDWV9SRUpFQ1QQARIZChVPVkVSRkxPV19QT0xJQ1lfQkxPQ0sQAhIfChtPVkVSRkxPV19QT0xJQ1lfRFJPUF9PTERFU1QQAxIaChZPVkVSRkxPV19QT0xJQ1lfU0FNUExFEAQSKAokT1ZFUkZMT1dfUE9MSUNZX0RST1BfTE9XRVNUX1BSSU9SSVRZEAUyywUKBkJyb2tlchJACgdQcm9kdWNlEhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0GhoucmFmdG1xLnYxLlByb2R1Y2VSZXNwb25zZRI6CgVGZXRjaBIXLnJhZnRtcS52MS5GZXRjaFJlcXVlc3QaGC5yYWZ0bXEudjEuRmV0Y2hSZXNwb25zZRJWCg1Qcm9kdWNlU3RyZWFtEh8ucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXF1ZXN0GiAucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXNwb25zZSgBMAESSgoJU3Vic2NyaWJlEhsucmFmdG1xLnYxLlN1YnNjcmliZVJlcXVlc3QaHC5yYWZ0bXEudjEuU3Vic2NyaWJlUmVzcG9uc2UoATABEkwKC0xpc3RPZmZzZXRzEh0ucmFmdG1xLnYxLkxpc3RPZmZzZXRzUmVxdWVzdBoeLnJhZnRtcS52MS5MaXN0T2Zmc2V0c1Jlc3BvbnNlEk8KDEluaXRQcm9kdWNlchIeLnJhZnRtcS52MS5Jbml0UHJvZHVjZXJSZXF1ZXN0Gh8ucmFmdG1xLnYxLkluaXRQcm9kdWNlclJlc3BvbnNlEl4KEURlc2NyaWJlUHJvZHVjZXJzEiMucmFmdG1xLnYxLkRlc2NyaWJlUHJvZHVjZXJzUmVxdWVzdBokLnJhZnRtcS52MS5EZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEkwKC0dldE1ldGFkYXRhEh0ucmFmdG1xLnYxLkdldE1ldGFkYXRhUmVxdWVzdBoeLnJhZnRtcS52MS5HZXRNZXRhZGF0YVJlc3BvbnNlElIKDUdldFNlcnZlckluZm8SHy5yYWZ0bXEudjEuR2V0U2VydmVySW5mb1JlcXVlc3QaIC5yYWZ0bXEudjEuR2V0U2VydmVySW5mb1Jlc3BvbnNlYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_types]);
+  fileDesc("ChZyYWZ0bXEvdjEvYnJva2VyLnByb3RvEglyYWZ0bXEudjEijQQKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhYKCXBhcnRpdGlvbhgCIAEoDUgAiAEBEiUKBWJhdGNoGAMgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEh0KBGFja3MYBSABKA4yDy5yYWZ0bXEudjEuQWNrcxIqCgd0aW1lb3V0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm5vX2ZvcndhcmQYByABKAgSHAoPZXhwZWN0ZWRfb2Zmc2V0GAggASgESAGIAQESEgoKbWVzc2FnZV9pZBgJIAEoCRIrCgt0cmFuc2FjdGlvbhgKIAEoCzIWLnJhZnRtcS52MS5UcmFuc2FjdGlvbhISCgpyZWNvcmRfaWRzGAsgAygJEhkKEWZvcm1lcl9yZWNvcmRfaWRzGAwgAygJEhcKD3Jlc3VtZV9zZXF1ZW5jZRgPIAEoCBIQCgh0b3BpY19pZBgQIAEoBBIVCg1jaGVja19yZWNvcmRzGBEgASgIEhEKCWRlbGF5c19tcxgSIAMoBBIlCgVwYXJ0cxgTIAMoCzIWLnJhZnRtcS52MS5Qcm9kdWNlUGFydEIMCgpfcGFydGl0aW9uQhIKEF9leHBlY3RlZF9vZmZzZXQiSwoLUHJvZHVjZVBhcnQSEgoKbWVzc2FnZV9pZBgBIAEoCRIoCgpyZWNvcmRfc2V0GAIgASgLMhQucmFmdG1xLnYxLlJlY29yZFNldCKmAQoPUHJvZHVjZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIjCgdyZWNlaXB0GAIgASgLMhIucmFmdG1xLnYxLlJlY2VpcHQSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSKwoHcmVzdWx0cxgEIAMoCzIaLnJhZnRtcS52MS5QYXJ0aXRpb25SZXN1bHQiqgEKD1BhcnRpdGlvblJlc3VsdBIRCglwYXJ0aXRpb24YASABKA0SGAoQcmVjb3JkX3Bvc2l0aW9ucxgCIAMoDRIlCgdyZWNlaXB0GAMgASgLMhIucmFmdG1xLnYxLlJlY2VpcHRIABIhCgVlcnJvchgEIAEoCzIQLnJhZnRtcS52MS5FcnJvckgAEhYKDmhpZ2hfd2F0ZXJtYXJrGAUgASgEQggKBnJlc3VsdCKfAQoUUHJvZHVjZVN0cmVhbVJlcXVlc3QSFgoOY29ycmVsYXRpb25faWQYASABKAQSKgoHcHJvZHVjZRgCIAEoCzIZLnJhZnRtcS52MS5Qcm9kdWNlUmVxdWVzdBIUCgxqb2luX3Jlc3VsdHMYAyABKAgSLQoEbW9yZRgEIAMoCzIfLnJhZnRtcS52MS5Kb2luZWRQcm9kdWNlUmVxdWVzdCJaChRKb2luZWRQcm9kdWNlUmVxdWVzdBIWCg5jb3JyZWxhdGlvbl9pZBgBIAEoBBIqCgdwcm9kdWNlGAIgASgLMhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0ItIBChVQcm9kdWNlU3RyZWFtUmVzcG9uc2USFgoOY29ycmVsYXRpb25faWQYASABKAQSLgoIcmVzcG9uc2UYAiABKAsyGi5yYWZ0bXEudjEuUHJvZHVjZVJlc3BvbnNlSAASIQoFZXJyb3IYAyABKAsyEC5yYWZ0bXEudjEuRXJyb3JIABIuCgRtb3JlGAQgAygLMiAucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXNwb25zZRIUCgxhY2NlcHRzX21vcmUYBSABKAhCCAoGcmVzdWx0ItEBCgxTdWJzY3JpcHRpb24SDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESLAoJaXNvbGF0aW9uGAQgASgOMhkucmFmdG1xLnYxLklzb2xhdGlvbkxldmVsEhIKCm5vX2ZvcndhcmQYBSABKAgSEwoLYW55X3JlcGxpY2EYBiABKAgSFQoNa2Fma2FfYmF0Y2hlcxgHIAEoCEIMCgpfcGFydGl0aW9uQgkKB19vZmZzZXQiYQoQU3Vic2NyaWJlUmVxdWVzdBItCgxzdWJzY3JpcHRpb24YASABKAsyFy5yYWZ0bXEudjEuU3Vic2NyaXB0aW9uEg8KB3JlY29yZHMYAiABKAQSDQoFYnl0ZXMYAyABKAQi0AEKEVN1YnNjcmliZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCgdiYXRjaGVzGAIgAygLMhYucmFmdG1xLnYxLlN0b3JlZEJhdGNoEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgEIAEoBBIYChBsb2dfc3RhcnRfb2Zmc2V0GAUgASgEEhMKC25leHRfb2Zmc2V0GAYgASgESgQIBxAIIvcCCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESEQoJbWF4X2J5dGVzGAQgASgNEhEKCW1pbl9ieXRlcxgFIAEoDRIrCghtYXhfd2FpdBgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIsCglpc29sYXRpb24YByABKA4yGS5yYWZ0bXEudjEuSXNvbGF0aW9uTGV2ZWwSEgoKbm9fZm9yd2FyZBgIIAEoCBISCgptaW5fb2Zmc2V0GAkgASgEEhMKC2FueV9yZXBsaWNhGAogASgIEhUKDXBsYWluX3JlY29yZHMYCyABKAgSEAoIdG9waWNfaWQYDCABKAQSFQoNa2Fma2FfYmF0Y2hlcxgNIAEoCBIUCgx3aXRoX2Fib3J0ZWQYDiABKAhCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0Ij8KEkFib3J0ZWRUcmFuc2FjdGlvbhITCgtwcm9kdWNlcl9pZBgBIAEoBBIUCgxmaXJzdF9vZmZzZXQYAiABKAQioAIKDUZldGNoUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKB2JhdGNoZXMYAiADKAsyFi5yYWZ0bXEudjEuU3RvcmVkQmF0Y2gSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSGgoSbGFzdF9zdGFibGVfb2Zmc2V0GAQgASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYBSABKAQSEwoLbmV4dF9vZmZzZXQYBiABKAQSKAoHcmVjb3JkcxgHIAMoCzIXLnJhZnRtcS52MS5TdG9yZWRSZWNvcmQSLgoHYWJvcnRlZBgIIAMoCzIdLnJhZnRtcS52MS5BYm9ydGVkVHJhbnNhY3Rpb24ipgEKEkxpc3RPZmZzZXRzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRISCgpwYXJ0aXRpb25zGAIgAygNEi8KC2FwcGVuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCglwb3NpdGlvbnMYBCADKAQSEAoIdG9waWNfaWQYBSABKAQSFwoPYXNfZmFyX2FzX2tub3duGAYgASgIIpcCChBQYXJ0aXRpb25PZmZzZXRzEhEKCXBhcnRpdGlvbhgBIAEoDRIYChBsb2dfc3RhcnRfb2Zmc2V0GAIgASgEEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhQKDGxlYWRlcl9lcG9jaBgEIAEoBBIfChJvZmZzZXRfYXBwZW5kZWRfYXQYBSABKARIAIgBARI4ChRwb3NpdGlvbl9hcHBlbmRlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGgoSZ3JvdXBfc3RhcnRfb2Zmc2V0GAcgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgIIAEoBEIVChNfb2Zmc2V0X2FwcGVuZGVkX2F0InEKE0xpc3RPZmZzZXRzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEi8KCnBhcnRpdGlvbnMYAiADKAsyGy5yYWZ0bXEudjEuUGFydGl0aW9uT2Zmc2V0cyJRChNJbml0UHJvZHVjZXJSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAEgASgEEhYKDnByb2R1Y2VyX2Vwb2NoGAIgASgNEg0KBWNvdW50GAMgASgNIn0KFEluaXRQcm9kdWNlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchITCgtwcm9kdWNlcl9pZBgCIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgDIAEoDRINCgVjb3VudBgEIAEoDSKRAQoYRGVzY3JpYmVQcm9kdWNlcnNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhIKCnBhcnRpdGlvbnMYAiADKA0SEwoLcHJvZHVjZXJfaWQYAyABKAQSEQoJcGFnZV9zaXplGAQgASgNEioKBWFmdGVyGAUgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iOgoQUHJvZHVjZXJQb3NpdGlvbhIRCglwYXJ0aXRpb24YASABKA0SEwoLcHJvZHVjZXJfaWQYAiABKAQipQIKDFByb2R1Y2VySW5mbxITCgtwcm9kdWNlcl9pZBgBIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgCIAEoDRIWCg5maXJzdF9zZXF1ZW5jZRgDIAEoBBIVCg1sYXN0X3NlcXVlbmNlGAQgASgEEhMKC2xhc3Rfb2Zmc2V0GAUgASgEEjEKDWxhc3RfYXBwZW5kZWQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmV4cGlyZXNfaW4YByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SJQoYdHJhbnNhY3Rpb25fZmlyc3Rfb2Zmc2V0GAggASgESACIAQFCGwoZX3RyYW5zYWN0aW9uX2ZpcnN0X29mZnNldCJpChJQYXJ0aXRpb25Qcm9kdWNlcnMSEQoJcGFydGl0aW9uGAEgASgNEhQKDGxlYWRlcl9lcG9jaBgCIAEoBBIqCglwcm9kdWNlcnMYAyADKAsyFy5yYWZ0bXEudjEuUHJvZHVjZXJJbmZvIqQBChlEZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIxCgpwYXJ0aXRpb25zGAIgAygLMh0ucmFmdG1xLnYxLlBhcnRpdGlvblByb2R1Y2VycxIpCgRuZXh0GAMgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iJAoSR2V0TWV0YWRhdGFSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCSJtCghOb2RlSW5mbxIPCgdub2RlX2lkGAEgASgNEgwKBGhvc3QYAiABKAkSDAoEcG9ydBgDIAEoDRIMCgRyYWNrGAQgASgJEg4KBmZlbmNlZBgFIAEoCBIWCg5wYXJlbnRfbm9kZV9pZBg8IAEoDSKXAQoNUGFydGl0aW9uSW5mbxIRCglwYXJ0aXRpb24YASABKA0SEAoIZ3JvdXBfaWQYAiABKAQSFgoObGVhZGVyX25vZGVfaWQYAyABKA0SFAoMbGVhZGVyX2Vwb2NoGAQgASgEEhAKCHJlcGxpY2FzGAUgAygNEg8KB2luX3N5bmMYBiADKA0SEAoIaXNfYWRkZWQYByABKAgi0wcKCVRvcGljSW5mbxIMCgRuYW1lGAEgASgJEhAKCHRvcGljX2lkGAIgASgEEiwKCnBhcnRpdGlvbnMYAyADKAsyGC5yYWZ0bXEudjEuUGFydGl0aW9uSW5mbxIaChJyZXBsaWNhdGlvbl9mYWN0b3IYBCABKA0SGwoTaGFzX2Nob3Nlbl9yZXBsaWNhcxhuIAEoCBIcChRtaW5faW5fc3luY19yZXBsaWNhcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SEgoKaGFzaF9zbG90cxgHIAEoDRIsCglyZXRlbnRpb24YCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmV0ZW50aW9uX2J5dGVzGAkgASgEEjQKEW1lc3NhZ2VfaWRfd2luZG93GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh8KF21lc3NhZ2VfaWRfd2luZG93X2NvdW50GAsgASgEEg8KB3ZlcnNpb24YDCABKAQSFgoOa2Fma2Ffc2V0dGluZ3MYDSABKAkSMAoOY2xlYW51cF9wb2xpY3kYDiABKA4yGC5yYWZ0bXEudjEuQ2xlYW51cFBvbGljeRIzChBkZWxldGVfcmV0ZW50aW9uGA8gASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEm1pbl9jb21wYWN0aW9uX2xhZxgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhI1ChJtYXhfY29tcGFjdGlvbl9sYWcYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoRbWluX2RpcnR5X3BlcmNlbnQYEiABKA1IAIgBARIkCgVkZXB0aBgUIAEoCzIVLnJhZnRtcS52MS5EZXB0aExpbWl0EhAKCGludGVybmFsGBUgASgIEhUKDWFtcXBfc2V0dGluZ3MYFiABKAkSKQoGdW51c2VkGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDHNxc19zZXR0aW5ncxgYIAEoCRIVCg1taXJyb3Jfc291cmNlGFogASgJEg4KBnRpZXJlZBhkIAEoCBIyCg9sb2NhbF9yZXRlbnRpb24YZSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHQoVbG9jYWxfcmV0ZW50aW9uX2J5dGVzGGYgASgEEhgKEGtlZXBzX3VuZmluaXNoZWQYZyABKAhCFAoSX21pbl9kaXJ0eV9wZXJjZW50IvUBCgpEZXB0aExpbWl0EhgKC21heF9yZWNvcmRzGAEgASgESACIAQESFgoJbWF4X2J5dGVzGAIgASgESAGIAQESKgoHbWF4X2FnZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIwCghvdmVyZmxvdxgEIAEoDjIZLnJhZnRtcS52MS5PdmVyZmxvd1BvbGljeUgCiAEBEhoKDXNhbXBsZV9vbmVfaW4YBSABKA1IA4gBAUIOCgxfbWF4X3JlY29yZHNCDAoKX21heF9ieXRlc0ILCglfb3ZlcmZsb3dCEAoOX3NhbXBsZV9vbmVfaW4i0QEKE0dldE1ldGFkYXRhUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEiIKBW5vZGVzGAIgAygLMhMucmFmdG1xLnYxLk5vZGVJbmZvEiQKBnRvcGljcxgDIAMoCzIULnJhZnRtcS52MS5Ub3BpY0luZm8SGgoSY29udHJvbGxlcl9ub2RlX2lkGAQgASgNEhgKEG1ldGFkYXRhX3ZlcnNpb24YBSABKAQSDwoHdGltZV9tcxgGIAEoAyIWChRHZXRTZXJ2ZXJJbmZvUmVxdWVzdCK/AQoVR2V0U2VydmVySW5mb1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIPCgd2ZXJzaW9uGAIgASgJEhEKCWFwaV9sZXZlbBgDIAEoDRISCgpib290X2NvdW50GAQgASgEEhkKEW1heF9tZXNzYWdlX2J5dGVzGAUgASgNEhcKD21heF9iYXRjaF9ieXRlcxgGIAEoDRIPCgd1bnJlYWR5GAcgAygJKokBCg1DbGVhbnVwUG9saWN5Eh4KGkNMRUFOVVBfUE9MSUNZX1VOU1BFQ0lGSUVEEAASGQoVQ0xFQU5VUF9QT0xJQ1lfREVMRVRFEAESGgoWQ0xFQU5VUF9QT0xJQ1lfQ09NUEFDVBACEiEKHUNMRUFOVVBfUE9MSUNZX0NPTVBBQ1RfREVMRVRFEAMqzwEKDk92ZXJmbG93UG9saWN5Eh8KG09WRVJGTE9XX1BPTElDWV9VTlNQRUNJRklFRBAAEhoKFk9WRVJGTE9XX1BPTElDWV9SRUpFQ1QQARIZChVPVkVSRkxPV19QT0xJQ1lfQkxPQ0sQAhIfChtPVkVSRkxPV19QT0xJQ1lfRFJPUF9PTERFU1QQAxIaChZPVkVSRkxPV19QT0xJQ1lfU0FNUExFEAQSKAokT1ZFUkZMT1dfUE9MSUNZX0RST1BfTE9XRVNUX1BSSU9SSVRZEAUyywUKBkJyb2tlchJACgdQcm9kdWNlEhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0GhoucmFmdG1xLnYxLlByb2R1Y2VSZXNwb25zZRI6CgVGZXRjaBIXLnJhZnRtcS52MS5GZXRjaFJlcXVlc3QaGC5yYWZ0bXEudjEuRmV0Y2hSZXNwb25zZRJWCg1Qcm9kdWNlU3RyZWFtEh8ucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXF1ZXN0GiAucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXNwb25zZSgBMAESSgoJU3Vic2NyaWJlEhsucmFmdG1xLnYxLlN1YnNjcmliZVJlcXVlc3QaHC5yYWZ0bXEudjEuU3Vic2NyaWJlUmVzcG9uc2UoATABEkwKC0xpc3RPZmZzZXRzEh0ucmFmdG1xLnYxLkxpc3RPZmZzZXRzUmVxdWVzdBoeLnJhZnRtcS52MS5MaXN0T2Zmc2V0c1Jlc3BvbnNlEk8KDEluaXRQcm9kdWNlchIeLnJhZnRtcS52MS5Jbml0UHJvZHVjZXJSZXF1ZXN0Gh8ucmFmdG1xLnYxLkluaXRQcm9kdWNlclJlc3BvbnNlEl4KEURlc2NyaWJlUHJvZHVjZXJzEiMucmFmdG1xLnYxLkRlc2NyaWJlUHJvZHVjZXJzUmVxdWVzdBokLnJhZnRtcS52MS5EZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEkwKC0dldE1ldGFkYXRhEh0ucmFmdG1xLnYxLkdldE1ldGFkYXRhUmVxdWVzdBoeLnJhZnRtcS52MS5HZXRNZXRhZGF0YVJlc3BvbnNlElIKDUdldFNlcnZlckluZm8SHy5yYWZ0bXEudjEuR2V0U2VydmVySW5mb1JlcXVlc3QaIC5yYWZ0bXEudjEuR2V0U2VydmVySW5mb1Jlc3BvbnNlYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_types]);
 
 /**
  * @generated from message raftmq.v1.ProduceRequest
@@ -144,6 +144,26 @@ export type ProduceRequest = Message<"raftmq.v1.ProduceRequest"> & {
    * @generated from field: bool check_records = 17;
    */
   checkRecords: boolean;
+
+  /**
+   * Either empty, or for each plain record the delay from which its `deliver_at_ms` was computed,
+   * or 0 if it has none. With `message_id`, the leader then counts the delay from the append, so
+   * a repeated request is a duplicate although it has a later `deliver_at_ms`. Always set
+   * `deliver_at_ms` too: it applies without `message_id`, and before cluster version 17.
+   *
+   * @generated from field: repeated uint64 delays_ms = 18;
+   */
+  delaysMs: bigint[];
+
+  /**
+   * Instead of `batch` and `records`: the records of up to 1,000 requests, each with a distinct
+   * message id. They share one log entry, but each part is deduplicated as if it had been sent
+   * alone, and `Receipt.places` reports on each. If one part is rejected, all are. Needs
+   * `partition`, cluster version 17, and a topic without backlog limits.
+   *
+   * @generated from field: repeated raftmq.v1.ProducePart parts = 19;
+   */
+  parts: ProducePart[];
 };
 
 /**
@@ -152,6 +172,30 @@ export type ProduceRequest = Message<"raftmq.v1.ProduceRequest"> & {
  */
 export const ProduceRequestSchema: GenMessage<ProduceRequest> = /*@__PURE__*/
   messageDesc(file_raftmq_v1_broker, 0);
+
+/**
+ * The message id and the plain records of one request. Both are required.
+ *
+ * @generated from message raftmq.v1.ProducePart
+ */
+export type ProducePart = Message<"raftmq.v1.ProducePart"> & {
+  /**
+   * @generated from field: string message_id = 1;
+   */
+  messageId: string;
+
+  /**
+   * @generated from field: raftmq.v1.RecordSet record_set = 2;
+   */
+  recordSet?: RecordSet | undefined;
+};
+
+/**
+ * Describes the message raftmq.v1.ProducePart.
+ * Use `create(ProducePartSchema)` to create a new message.
+ */
+export const ProducePartSchema: GenMessage<ProducePart> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_broker, 1);
 
 /**
  * @generated from message raftmq.v1.ProduceResponse
@@ -190,7 +234,7 @@ export type ProduceResponse = Message<"raftmq.v1.ProduceResponse"> & {
  * Use `create(ProduceResponseSchema)` to create a new message.
  */
 export const ProduceResponseSchema: GenMessage<ProduceResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 1);
+  messageDesc(file_raftmq_v1_broker, 2);
 
 /**
  * @generated from message raftmq.v1.PartitionResult
@@ -238,7 +282,7 @@ export type PartitionResult = Message<"raftmq.v1.PartitionResult"> & {
  * Use `create(PartitionResultSchema)` to create a new message.
  */
 export const PartitionResultSchema: GenMessage<PartitionResult> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 2);
+  messageDesc(file_raftmq_v1_broker, 3);
 
 /**
  * @generated from message raftmq.v1.ProduceStreamRequest
@@ -283,7 +327,7 @@ export type ProduceStreamRequest = Message<"raftmq.v1.ProduceStreamRequest"> & {
  * Use `create(ProduceStreamRequestSchema)` to create a new message.
  */
 export const ProduceStreamRequestSchema: GenMessage<ProduceStreamRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 3);
+  messageDesc(file_raftmq_v1_broker, 4);
 
 /**
  * The fields are those of ProduceStreamRequest.
@@ -307,7 +351,7 @@ export type JoinedProduceRequest = Message<"raftmq.v1.JoinedProduceRequest"> & {
  * Use `create(JoinedProduceRequestSchema)` to create a new message.
  */
 export const JoinedProduceRequestSchema: GenMessage<JoinedProduceRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 4);
+  messageDesc(file_raftmq_v1_broker, 5);
 
 /**
  * @generated from message raftmq.v1.ProduceStreamResponse
@@ -357,7 +401,7 @@ export type ProduceStreamResponse = Message<"raftmq.v1.ProduceStreamResponse"> &
  * Use `create(ProduceStreamResponseSchema)` to create a new message.
  */
 export const ProduceStreamResponseSchema: GenMessage<ProduceStreamResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 5);
+  messageDesc(file_raftmq_v1_broker, 6);
 
 /**
  * The partition that a subscription reads. If the topic is deleted, the stream ends with
@@ -419,7 +463,7 @@ export type Subscription = Message<"raftmq.v1.Subscription"> & {
  * Use `create(SubscriptionSchema)` to create a new message.
  */
 export const SubscriptionSchema: GenMessage<Subscription> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 6);
+  messageDesc(file_raftmq_v1_broker, 7);
 
 /**
  * @generated from message raftmq.v1.SubscribeRequest
@@ -455,7 +499,7 @@ export type SubscribeRequest = Message<"raftmq.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 7);
+  messageDesc(file_raftmq_v1_broker, 8);
 
 /**
  * The batch fields of FetchResponse, with the same field numbers.
@@ -503,7 +547,7 @@ export type SubscribeResponse = Message<"raftmq.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 8);
+  messageDesc(file_raftmq_v1_broker, 9);
 
 /**
  * @generated from message raftmq.v1.FetchRequest
@@ -620,7 +664,7 @@ export type FetchRequest = Message<"raftmq.v1.FetchRequest"> & {
  * Use `create(FetchRequestSchema)` to create a new message.
  */
 export const FetchRequestSchema: GenMessage<FetchRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 9);
+  messageDesc(file_raftmq_v1_broker, 10);
 
 /**
  * An aborted transaction. It covers this producer's transactional batches from `first_offset` to
@@ -645,7 +689,7 @@ export type AbortedTransaction = Message<"raftmq.v1.AbortedTransaction"> & {
  * Use `create(AbortedTransactionSchema)` to create a new message.
  */
 export const AbortedTransactionSchema: GenMessage<AbortedTransaction> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 10);
+  messageDesc(file_raftmq_v1_broker, 11);
 
 /**
  * @generated from message raftmq.v1.FetchResponse
@@ -713,7 +757,7 @@ export type FetchResponse = Message<"raftmq.v1.FetchResponse"> & {
  * Use `create(FetchResponseSchema)` to create a new message.
  */
 export const FetchResponseSchema: GenMessage<FetchResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 11);
+  messageDesc(file_raftmq_v1_broker, 12);
 
 /**
  * @generated from message raftmq.v1.ListOffsetsRequest
@@ -767,7 +811,7 @@ export type ListOffsetsRequest = Message<"raftmq.v1.ListOffsetsRequest"> & {
  * Use `create(ListOffsetsRequestSchema)` to create a new message.
  */
 export const ListOffsetsRequestSchema: GenMessage<ListOffsetsRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 12);
+  messageDesc(file_raftmq_v1_broker, 13);
 
 /**
  * @generated from message raftmq.v1.PartitionOffsets
@@ -830,7 +874,7 @@ export type PartitionOffsets = Message<"raftmq.v1.PartitionOffsets"> & {
  * Use `create(PartitionOffsetsSchema)` to create a new message.
  */
 export const PartitionOffsetsSchema: GenMessage<PartitionOffsets> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 13);
+  messageDesc(file_raftmq_v1_broker, 14);
 
 /**
  * @generated from message raftmq.v1.ListOffsetsResponse
@@ -852,7 +896,7 @@ export type ListOffsetsResponse = Message<"raftmq.v1.ListOffsetsResponse"> & {
  * Use `create(ListOffsetsResponseSchema)` to create a new message.
  */
 export const ListOffsetsResponseSchema: GenMessage<ListOffsetsResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 14);
+  messageDesc(file_raftmq_v1_broker, 15);
 
 /**
  * @generated from message raftmq.v1.InitProducerRequest
@@ -884,7 +928,7 @@ export type InitProducerRequest = Message<"raftmq.v1.InitProducerRequest"> & {
  * Use `create(InitProducerRequestSchema)` to create a new message.
  */
 export const InitProducerRequestSchema: GenMessage<InitProducerRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 15);
+  messageDesc(file_raftmq_v1_broker, 16);
 
 /**
  * @generated from message raftmq.v1.InitProducerResponse
@@ -920,7 +964,7 @@ export type InitProducerResponse = Message<"raftmq.v1.InitProducerResponse"> & {
  * Use `create(InitProducerResponseSchema)` to create a new message.
  */
 export const InitProducerResponseSchema: GenMessage<InitProducerResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 16);
+  messageDesc(file_raftmq_v1_broker, 17);
 
 /**
  * @generated from message raftmq.v1.DescribeProducersRequest
@@ -966,7 +1010,7 @@ export type DescribeProducersRequest = Message<"raftmq.v1.DescribeProducersReque
  * Use `create(DescribeProducersRequestSchema)` to create a new message.
  */
 export const DescribeProducersRequestSchema: GenMessage<DescribeProducersRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 17);
+  messageDesc(file_raftmq_v1_broker, 18);
 
 /**
  * A page cursor. Producers are sorted by partition and producer id.
@@ -990,7 +1034,7 @@ export type ProducerPosition = Message<"raftmq.v1.ProducerPosition"> & {
  * Use `create(ProducerPositionSchema)` to create a new message.
  */
 export const ProducerPositionSchema: GenMessage<ProducerPosition> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 18);
+  messageDesc(file_raftmq_v1_broker, 19);
 
 /**
  * What a partition remembers of one idempotent producer.
@@ -1057,7 +1101,7 @@ export type ProducerInfo = Message<"raftmq.v1.ProducerInfo"> & {
  * Use `create(ProducerInfoSchema)` to create a new message.
  */
 export const ProducerInfoSchema: GenMessage<ProducerInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 19);
+  messageDesc(file_raftmq_v1_broker, 20);
 
 /**
  * @generated from message raftmq.v1.PartitionProducers
@@ -1086,7 +1130,7 @@ export type PartitionProducers = Message<"raftmq.v1.PartitionProducers"> & {
  * Use `create(PartitionProducersSchema)` to create a new message.
  */
 export const PartitionProducersSchema: GenMessage<PartitionProducers> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 20);
+  messageDesc(file_raftmq_v1_broker, 21);
 
 /**
  * @generated from message raftmq.v1.DescribeProducersResponse
@@ -1117,7 +1161,7 @@ export type DescribeProducersResponse = Message<"raftmq.v1.DescribeProducersResp
  * Use `create(DescribeProducersResponseSchema)` to create a new message.
  */
 export const DescribeProducersResponseSchema: GenMessage<DescribeProducersResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 21);
+  messageDesc(file_raftmq_v1_broker, 22);
 
 /**
  * Any node answers from its own copy, as with `ListTopics`.
@@ -1138,7 +1182,7 @@ export type GetMetadataRequest = Message<"raftmq.v1.GetMetadataRequest"> & {
  * Use `create(GetMetadataRequestSchema)` to create a new message.
  */
 export const GetMetadataRequestSchema: GenMessage<GetMetadataRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 22);
+  messageDesc(file_raftmq_v1_broker, 23);
 
 /**
  * @generated from message raftmq.v1.NodeInfo
@@ -1186,7 +1230,7 @@ export type NodeInfo = Message<"raftmq.v1.NodeInfo"> & {
  * Use `create(NodeInfoSchema)` to create a new message.
  */
 export const NodeInfoSchema: GenMessage<NodeInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 23);
+  messageDesc(file_raftmq_v1_broker, 24);
 
 /**
  * @generated from message raftmq.v1.PartitionInfo
@@ -1239,7 +1283,7 @@ export type PartitionInfo = Message<"raftmq.v1.PartitionInfo"> & {
  * Use `create(PartitionInfoSchema)` to create a new message.
  */
 export const PartitionInfoSchema: GenMessage<PartitionInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 24);
+  messageDesc(file_raftmq_v1_broker, 25);
 
 /**
  * @generated from message raftmq.v1.TopicInfo
@@ -1431,7 +1475,7 @@ export type TopicInfo = Message<"raftmq.v1.TopicInfo"> & {
  * Use `create(TopicInfoSchema)` to create a new message.
  */
 export const TopicInfoSchema: GenMessage<TopicInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 25);
+  messageDesc(file_raftmq_v1_broker, 26);
 
 /**
  * Limits the backlog of each partition by records, bytes or age. The depth runs from the first
@@ -1481,7 +1525,7 @@ export type DepthLimit = Message<"raftmq.v1.DepthLimit"> & {
  * Use `create(DepthLimitSchema)` to create a new message.
  */
 export const DepthLimitSchema: GenMessage<DepthLimit> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 26);
+  messageDesc(file_raftmq_v1_broker, 27);
 
 /**
  * @generated from message raftmq.v1.GetMetadataResponse
@@ -1530,7 +1574,7 @@ export type GetMetadataResponse = Message<"raftmq.v1.GetMetadataResponse"> & {
  * Use `create(GetMetadataResponseSchema)` to create a new message.
  */
 export const GetMetadataResponseSchema: GenMessage<GetMetadataResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 27);
+  messageDesc(file_raftmq_v1_broker, 28);
 
 /**
  * @generated from message raftmq.v1.GetServerInfoRequest
@@ -1543,7 +1587,7 @@ export type GetServerInfoRequest = Message<"raftmq.v1.GetServerInfoRequest"> & {
  * Use `create(GetServerInfoRequestSchema)` to create a new message.
  */
 export const GetServerInfoRequestSchema: GenMessage<GetServerInfoRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 28);
+  messageDesc(file_raftmq_v1_broker, 29);
 
 /**
  * @generated from message raftmq.v1.GetServerInfoResponse
@@ -1600,7 +1644,7 @@ export type GetServerInfoResponse = Message<"raftmq.v1.GetServerInfoResponse"> &
  * Use `create(GetServerInfoResponseSchema)` to create a new message.
  */
 export const GetServerInfoResponseSchema: GenMessage<GetServerInfoResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 29);
+  messageDesc(file_raftmq_v1_broker, 30);
 
 /**
  * How a topic's old records are removed.

@@ -6,7 +6,7 @@ import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobu
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_duration } from "@bufbuild/protobuf/wkt";
-import type { PartitionResult } from "./broker_pb.js";
+import type { PartitionResult, ProduceRequest, ProduceResponse } from "./broker_pb.js";
 import { file_raftmq_v1_broker } from "./broker_pb.js";
 import type { Acks, Error, Header, Record, RecordBatch, ResponseHeader } from "./types_pb.js";
 import { file_raftmq_v1_types } from "./types_pb.js";
@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file raftmq/v1/exchanges.proto.
  */
 export const file_raftmq_v1_exchanges: GenFile = /*@__PURE__*/
-  fileDesc("ChlyYWZ0bXEvdjEvZXhjaGFuZ2VzLnByb3RvEglyYWZ0bXEudjEirAEKB0JpbmRpbmcSDwoFdG9waWMYASABKAlIABISCghleGNoYW5nZRgCIAEoCUgAEhMKC3JvdXRpbmdfa2V5GAMgASgJEiIKB2hlYWRlcnMYBCADKAsyES5yYWZ0bXEudjEuSGVhZGVyEiUKBW1hdGNoGAUgASgOMhYucmFmdG1xLnYxLkhlYWRlck1hdGNoEg0KBWxhYmVsGAYgASgJQg0KC2Rlc3RpbmF0aW9uIpQBCgxFeGNoYW5nZUluZm8SDAoEbmFtZRgBIAEoCRIlCgRraW5kGAIgASgOMhcucmFmdG1xLnYxLkV4Y2hhbmdlS2luZBIaChJhbHRlcm5hdGVfZXhjaGFuZ2UYAyABKAkSJAoIYmluZGluZ3MYBCADKAsyEi5yYWZ0bXEudjEuQmluZGluZxINCgVsYWJlbBgFIAEoCSLOAQoWRGVjbGFyZUV4Y2hhbmdlUmVxdWVzdBIMCgRuYW1lGAEgASgJEiUKBGtpbmQYAiABKA4yFy5yYWZ0bXEudjEuRXhjaGFuZ2VLaW5kEhoKEmFsdGVybmF0ZV9leGNoYW5nZRgDIAEoCRIVCg12YWxpZGF0ZV9vbmx5GAQgASgIEg0KBWxhYmVsGAUgASgJEg0KBWJyaWVmGAYgASgIEhsKDnJlcGxhY2VkX2xhYmVsGAcgASgJSACIAQFCEQoPX3JlcGxhY2VkX2xhYmVsIokBChdEZWNsYXJlRXhjaGFuZ2VSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIZXhjaGFuZ2UYAiABKAsyFy5yYWZ0bXEudjEuRXhjaGFuZ2VJbmZvEhgKEG1ldGFkYXRhX3ZlcnNpb24YAyABKAQiNAoVRGVsZXRlRXhjaGFuZ2VSZXF1ZXN0EgwKBG5hbWUYASABKAkSDQoFZm9yY2UYAiABKAgiXQoWRGVsZXRlRXhjaGFuZ2VSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISGAoQbWV0YWRhdGFfdmVyc2lvbhgCIAEoBCKQAQoLQmluZFJlcXVlc3QSEAoIZXhjaGFuZ2UYASABKAkSIwoHYmluZGluZxgCIAEoCzISLnJhZnRtcS52MS5CaW5kaW5nEhUKDXZhbGlkYXRlX29ubHkYAyABKAgSDQoFYnJpZWYYBCABKAgSJAoIcmVwbGFjZWQYBSABKAsyEi5yYWZ0bXEudjEuQmluZGluZyJ+CgxCaW5kUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEikKCGV4Y2hhbmdlGAIgASgLMhcucmFmdG1xLnYxLkV4Y2hhbmdlSW5mbxIYChBtZXRhZGF0YV92ZXJzaW9uGAMgASgEIlUKDVVuYmluZFJlcXVlc3QSEAoIZXhjaGFuZ2UYASABKAkSIwoHYmluZGluZxgCIAEoCzISLnJhZnRtcS52MS5CaW5kaW5nEg0KBWJyaWVmGAMgASgIIoABCg5VbmJpbmRSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIZXhjaGFuZ2UYAiABKAsyFy5yYWZ0bXEudjEuRXhjaGFuZ2VJbmZvEhgKEG1ldGFkYXRhX3ZlcnNpb24YAyABKAQiNAoUTGlzdEV4Y2hhbmdlc1JlcXVlc3QSDQoFbmFtZXMYASADKAkSDQoFYnJpZWYYAiABKAgiiAEKFUxpc3RFeGNoYW5nZXNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKgoJZXhjaGFuZ2VzGAIgAygLMhcucmFmdG1xLnYxLkV4Y2hhbmdlSW5mbxIYChBtZXRhZGF0YV92ZXJzaW9uGAMgASgEInwKEVRyYWNlUm91dGVSZXF1ZXN0EhAKCGV4Y2hhbmdlGAEgASgJEhMKC3JvdXRpbmdfa2V5GAIgASgJEiIKB2hlYWRlcnMYAyADKAsyES5yYWZ0bXEudjEuSGVhZGVyEhwKFG1pbl9tZXRhZGF0YV92ZXJzaW9uGAQgASgEIl8KCVJvdXRlU3RlcBIQCghleGNoYW5nZRgBIAEoCRIkCghiaW5kaW5ncxgCIAMoCzISLnJhZnRtcS52MS5CaW5kaW5nEhoKEmFsdGVybmF0ZV9leGNoYW5nZRgDIAEoCSKOAQoSVHJhY2VSb3V0ZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIOCgZ0b3BpY3MYAiADKAkSIwoFc3RlcHMYAyADKAsyFC5yYWZ0bXEudjEuUm91dGVTdGVwEhgKEG1ldGFkYXRhX3ZlcnNpb24YBCABKAQigwMKDlB1Ymxpc2hSZXF1ZXN0EhAKCGV4Y2hhbmdlGAEgASgJEhMKC3JvdXRpbmdfa2V5GAIgASgJEiIKB2hlYWRlcnMYAyADKAsyES5yYWZ0bXEudjEuSGVhZGVyEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEiUKBWJhdGNoGAUgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEhEKCW1hbmRhdG9yeRgGIAEoCBIdCgRhY2tzGAcgASgOMg8ucmFmdG1xLnYxLkFja3MSKgoHdGltZW91dBgIIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptZXNzYWdlX2lkGAkgASgJEhoKDXBhcnRpdGlvbl9rZXkYCiABKAxIAIgBARIcChRtaW5fbWV0YWRhdGFfdmVyc2lvbhgLIAEoBBIdChVhbHdheXNfcmV0dXJuX3Jlc3VsdHMYDCABKAhCEAoOX3BhcnRpdGlvbl9rZXkibQoLVG9waWNSZXN1bHQSDQoFdG9waWMYASABKAkSHwoFZXJyb3IYAiABKAsyEC5yYWZ0bXEudjEuRXJyb3ISLgoKcGFydGl0aW9ucxgDIAMoCzIaLnJhZnRtcS52MS5QYXJ0aXRpb25SZXN1bHQifwoPUHVibGlzaFJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCgdyZXN1bHRzGAIgAygLMhYucmFmdG1xLnYxLlRvcGljUmVzdWx0EhgKEG1ldGFkYXRhX3ZlcnNpb24YAyABKAQquAEKDEV4Y2hhbmdlS2luZBIdChlFWENIQU5HRV9LSU5EX1VOU1BFQ0lGSUVEEAASGAoURVhDSEFOR0VfS0lORF9ESVJFQ1QQARIYChRFWENIQU5HRV9LSU5EX0ZBTk9VVBACEhcKE0VYQ0hBTkdFX0tJTkRfVE9QSUMQAxIZChVFWENIQU5HRV9LSU5EX0hFQURFUlMQBBIhCh1FWENIQU5HRV9LSU5EX0NPTlNJU1RFTlRfSEFTSBAFKlcKC0hlYWRlck1hdGNoEhwKGEhFQURFUl9NQVRDSF9VTlNQRUNJRklFRBAAEhQKEEhFQURFUl9NQVRDSF9BTEwQARIUChBIRUFERVJfTUFUQ0hfQU5ZEAIylQQKCUV4Y2hhbmdlcxJYCg9EZWNsYXJlRXhjaGFuZ2USIS5yYWZ0bXEudjEuRGVjbGFyZUV4Y2hhbmdlUmVxdWVzdBoiLnJhZnRtcS52MS5EZWNsYXJlRXhjaGFuZ2VSZXNwb25zZRJVCg5EZWxldGVFeGNoYW5nZRIgLnJhZnRtcS52MS5EZWxldGVFeGNoYW5nZVJlcXVlc3QaIS5yYWZ0bXEudjEuRGVsZXRlRXhjaGFuZ2VSZXNwb25zZRI3CgRCaW5kEhYucmFmdG1xLnYxLkJpbmRSZXF1ZXN0GhcucmFmdG1xLnYxLkJpbmRSZXNwb25zZRI9CgZVbmJpbmQSGC5yYWZ0bXEudjEuVW5iaW5kUmVxdWVzdBoZLnJhZnRtcS52MS5VbmJpbmRSZXNwb25zZRJSCg1MaXN0RXhjaGFuZ2VzEh8ucmFmdG1xLnYxLkxpc3RFeGNoYW5nZXNSZXF1ZXN0GiAucmFmdG1xLnYxLkxpc3RFeGNoYW5nZXNSZXNwb25zZRJJCgpUcmFjZVJvdXRlEhwucmFmdG1xLnYxLlRyYWNlUm91dGVSZXF1ZXN0Gh0ucmFmdG1xLnYxLlRyYWNlUm91dGVSZXNwb25zZRJACgdQdWJsaXNoEhkucmFmdG1xLnYxLlB1Ymxpc2hSZXF1ZXN0GhoucmFmdG1xLnYxLlB1Ymxpc2hSZXNwb25zZWIGcHJvdG8z", [file_google_protobuf_duration, file_raftmq_v1_broker, file_raftmq_v1_types]);
+  fileDesc("ChlyYWZ0bXEvdjEvZXhjaGFuZ2VzLnByb3RvEglyYWZ0bXEudjEirAEKB0JpbmRpbmcSDwoFdG9waWMYASABKAlIABISCghleGNoYW5nZRgCIAEoCUgAEhMKC3JvdXRpbmdfa2V5GAMgASgJEiIKB2hlYWRlcnMYBCADKAsyES5yYWZ0bXEudjEuSGVhZGVyEiUKBW1hdGNoGAUgASgOMhYucmFmdG1xLnYxLkhlYWRlck1hdGNoEg0KBWxhYmVsGAYgASgJQg0KC2Rlc3RpbmF0aW9uIpQBCgxFeGNoYW5nZUluZm8SDAoEbmFtZRgBIAEoCRIlCgRraW5kGAIgASgOMhcucmFmdG1xLnYxLkV4Y2hhbmdlS2luZBIaChJhbHRlcm5hdGVfZXhjaGFuZ2UYAyABKAkSJAoIYmluZGluZ3MYBCADKAsyEi5yYWZ0bXEudjEuQmluZGluZxINCgVsYWJlbBgFIAEoCSLOAQoWRGVjbGFyZUV4Y2hhbmdlUmVxdWVzdBIMCgRuYW1lGAEgASgJEiUKBGtpbmQYAiABKA4yFy5yYWZ0bXEudjEuRXhjaGFuZ2VLaW5kEhoKEmFsdGVybmF0ZV9leGNoYW5nZRgDIAEoCRIVCg12YWxpZGF0ZV9vbmx5GAQgASgIEg0KBWxhYmVsGAUgASgJEg0KBWJyaWVmGAYgASgIEhsKDnJlcGxhY2VkX2xhYmVsGAcgASgJSACIAQFCEQoPX3JlcGxhY2VkX2xhYmVsIokBChdEZWNsYXJlRXhjaGFuZ2VSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIZXhjaGFuZ2UYAiABKAsyFy5yYWZ0bXEudjEuRXhjaGFuZ2VJbmZvEhgKEG1ldGFkYXRhX3ZlcnNpb24YAyABKAQiNAoVRGVsZXRlRXhjaGFuZ2VSZXF1ZXN0EgwKBG5hbWUYASABKAkSDQoFZm9yY2UYAiABKAgiXQoWRGVsZXRlRXhjaGFuZ2VSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISGAoQbWV0YWRhdGFfdmVyc2lvbhgCIAEoBCKQAQoLQmluZFJlcXVlc3QSEAoIZXhjaGFuZ2UYASABKAkSIwoHYmluZGluZxgCIAEoCzISLnJhZnRtcS52MS5CaW5kaW5nEhUKDXZhbGlkYXRlX29ubHkYAyABKAgSDQoFYnJpZWYYBCABKAgSJAoIcmVwbGFjZWQYBSABKAsyEi5yYWZ0bXEudjEuQmluZGluZyJ+CgxCaW5kUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEikKCGV4Y2hhbmdlGAIgASgLMhcucmFmdG1xLnYxLkV4Y2hhbmdlSW5mbxIYChBtZXRhZGF0YV92ZXJzaW9uGAMgASgEIlUKDVVuYmluZFJlcXVlc3QSEAoIZXhjaGFuZ2UYASABKAkSIwoHYmluZGluZxgCIAEoCzISLnJhZnRtcS52MS5CaW5kaW5nEg0KBWJyaWVmGAMgASgIIoABCg5VbmJpbmRSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIZXhjaGFuZ2UYAiABKAsyFy5yYWZ0bXEudjEuRXhjaGFuZ2VJbmZvEhgKEG1ldGFkYXRhX3ZlcnNpb24YAyABKAQiNAoUTGlzdEV4Y2hhbmdlc1JlcXVlc3QSDQoFbmFtZXMYASADKAkSDQoFYnJpZWYYAiABKAgiiAEKFUxpc3RFeGNoYW5nZXNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKgoJZXhjaGFuZ2VzGAIgAygLMhcucmFmdG1xLnYxLkV4Y2hhbmdlSW5mbxIYChBtZXRhZGF0YV92ZXJzaW9uGAMgASgEInwKEVRyYWNlUm91dGVSZXF1ZXN0EhAKCGV4Y2hhbmdlGAEgASgJEhMKC3JvdXRpbmdfa2V5GAIgASgJEiIKB2hlYWRlcnMYAyADKAsyES5yYWZ0bXEudjEuSGVhZGVyEhwKFG1pbl9tZXRhZGF0YV92ZXJzaW9uGAQgASgEIl8KCVJvdXRlU3RlcBIQCghleGNoYW5nZRgBIAEoCRIkCghiaW5kaW5ncxgCIAMoCzISLnJhZnRtcS52MS5CaW5kaW5nEhoKEmFsdGVybmF0ZV9leGNoYW5nZRgDIAEoCSKOAQoSVHJhY2VSb3V0ZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIOCgZ0b3BpY3MYAiADKAkSIwoFc3RlcHMYAyADKAsyFC5yYWZ0bXEudjEuUm91dGVTdGVwEhgKEG1ldGFkYXRhX3ZlcnNpb24YBCABKAQilgMKDlB1Ymxpc2hSZXF1ZXN0EhAKCGV4Y2hhbmdlGAEgASgJEhMKC3JvdXRpbmdfa2V5GAIgASgJEiIKB2hlYWRlcnMYAyADKAsyES5yYWZ0bXEudjEuSGVhZGVyEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEiUKBWJhdGNoGAUgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEhEKCW1hbmRhdG9yeRgGIAEoCBIdCgRhY2tzGAcgASgOMg8ucmFmdG1xLnYxLkFja3MSKgoHdGltZW91dBgIIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhISCgptZXNzYWdlX2lkGAkgASgJEhoKDXBhcnRpdGlvbl9rZXkYCiABKAxIAIgBARIcChRtaW5fbWV0YWRhdGFfdmVyc2lvbhgLIAEoBBIdChVhbHdheXNfcmV0dXJuX3Jlc3VsdHMYDCABKAgSEQoJZGVsYXlzX21zGA0gAygEQhAKDl9wYXJ0aXRpb25fa2V5Im0KC1RvcGljUmVzdWx0Eg0KBXRvcGljGAEgASgJEh8KBWVycm9yGAIgASgLMhAucmFmdG1xLnYxLkVycm9yEi4KCnBhcnRpdGlvbnMYAyADKAsyGi5yYWZ0bXEudjEuUGFydGl0aW9uUmVzdWx0In8KD1B1Ymxpc2hSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoHcmVzdWx0cxgCIAMoCzIWLnJhZnRtcS52MS5Ub3BpY1Jlc3VsdBIYChBtZXRhZGF0YV92ZXJzaW9uGAMgASgEImsKElB1Ymxpc2hNYW55UmVxdWVzdBIpCgVpdGVtcxgBIAMoCzIaLnJhZnRtcS52MS5QdWJsaXNoTWFueUl0ZW0SKgoHdGltZW91dBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJ4Cg9QdWJsaXNoTWFueUl0ZW0SLAoHcHVibGlzaBgBIAEoCzIZLnJhZnRtcS52MS5QdWJsaXNoUmVxdWVzdEgAEiwKB3Byb2R1Y2UYAiABKAsyGS5yYWZ0bXEudjEuUHJvZHVjZVJlcXVlc3RIAEIJCgdyZXF1ZXN0IkQKE1B1Ymxpc2hNYW55UmVzcG9uc2USLQoHcmVzdWx0cxgBIAMoCzIcLnJhZnRtcS52MS5QdWJsaXNoTWFueVJlc3VsdCKzAQoRUHVibGlzaE1hbnlSZXN1bHQSEAoIcG9zaXRpb24YASABKA0SLwoJcHVibGlzaGVkGAIgASgLMhoucmFmdG1xLnYxLlB1Ymxpc2hSZXNwb25zZUgAEi4KCHByb2R1Y2VkGAMgASgLMhoucmFmdG1xLnYxLlByb2R1Y2VSZXNwb25zZUgAEiEKBWVycm9yGAQgASgLMhAucmFmdG1xLnYxLkVycm9ySABCCAoGcmVzdWx0KrgBCgxFeGNoYW5nZUtpbmQSHQoZRVhDSEFOR0VfS0lORF9VTlNQRUNJRklFRBAAEhgKFEVYQ0hBTkdFX0tJTkRfRElSRUNUEAESGAoURVhDSEFOR0VfS0lORF9GQU5PVVQQAhIXChNFWENIQU5HRV9LSU5EX1RPUElDEAMSGQoVRVhDSEFOR0VfS0lORF9IRUFERVJTEAQSIQodRVhDSEFOR0VfS0lORF9DT05TSVNURU5UX0hBU0gQBSpXCgtIZWFkZXJNYXRjaBIcChhIRUFERVJfTUFUQ0hfVU5TUEVDSUZJRUQQABIUChBIRUFERVJfTUFUQ0hfQUxMEAESFAoQSEVBREVSX01BVENIX0FOWRACMucECglFeGNoYW5nZXMSWAoPRGVjbGFyZUV4Y2hhbmdlEiEucmFmdG1xLnYxLkRlY2xhcmVFeGNoYW5nZVJlcXVlc3QaIi5yYWZ0bXEudjEuRGVjbGFyZUV4Y2hhbmdlUmVzcG9uc2USVQoORGVsZXRlRXhjaGFuZ2USIC5yYWZ0bXEudjEuRGVsZXRlRXhjaGFuZ2VSZXF1ZXN0GiEucmFmdG1xLnYxLkRlbGV0ZUV4Y2hhbmdlUmVzcG9uc2USNwoEQmluZBIWLnJhZnRtcS52MS5CaW5kUmVxdWVzdBoXLnJhZnRtcS52MS5CaW5kUmVzcG9uc2USPQoGVW5iaW5kEhgucmFmdG1xLnYxLlVuYmluZFJlcXVlc3QaGS5yYWZ0bXEudjEuVW5iaW5kUmVzcG9uc2USUgoNTGlzdEV4Y2hhbmdlcxIfLnJhZnRtcS52MS5MaXN0RXhjaGFuZ2VzUmVxdWVzdBogLnJhZnRtcS52MS5MaXN0RXhjaGFuZ2VzUmVzcG9uc2USSQoKVHJhY2VSb3V0ZRIcLnJhZnRtcS52MS5UcmFjZVJvdXRlUmVxdWVzdBodLnJhZnRtcS52MS5UcmFjZVJvdXRlUmVzcG9uc2USQAoHUHVibGlzaBIZLnJhZnRtcS52MS5QdWJsaXNoUmVxdWVzdBoaLnJhZnRtcS52MS5QdWJsaXNoUmVzcG9uc2USUAoLUHVibGlzaE1hbnkSHS5yYWZ0bXEudjEuUHVibGlzaE1hbnlSZXF1ZXN0Gh4ucmFmdG1xLnYxLlB1Ymxpc2hNYW55UmVzcG9uc2UoATABYgZwcm90bzM", [file_google_protobuf_duration, file_raftmq_v1_broker, file_raftmq_v1_types]);
 
 /**
  * @generated from message raftmq.v1.Binding
@@ -641,6 +641,13 @@ export type PublishRequest = Message<"raftmq.v1.PublishRequest"> & {
    * @generated from field: bool always_return_results = 12;
    */
   alwaysReturnResults: boolean;
+
+  /**
+   * As in ProduceRequest.
+   *
+   * @generated from field: repeated uint64 delays_ms = 13;
+   */
+  delaysMs: bigint[];
 };
 
 /**
@@ -714,6 +721,125 @@ export type PublishResponse = Message<"raftmq.v1.PublishResponse"> & {
  */
 export const PublishResponseSchema: GenMessage<PublishResponse> = /*@__PURE__*/
   messageDesc(file_raftmq_v1_exchanges, 17);
+
+/**
+ * @generated from message raftmq.v1.PublishManyRequest
+ */
+export type PublishManyRequest = Message<"raftmq.v1.PublishManyRequest"> & {
+  /**
+   * 1 to 128 requests. Those with plain records and a message id can share log entries, unless they
+   * have `delays_ms` or a `timeout` of their own.
+   *
+   * @generated from field: repeated raftmq.v1.PublishManyItem items = 1;
+   */
+  items: PublishManyItem[];
+
+  /**
+   * The deadline of each request, as if it were a call. The default and the maximum is 300 s.
+   *
+   * @generated from field: google.protobuf.Duration timeout = 2;
+   */
+  timeout?: Duration | undefined;
+};
+
+/**
+ * Describes the message raftmq.v1.PublishManyRequest.
+ * Use `create(PublishManyRequestSchema)` to create a new message.
+ */
+export const PublishManyRequestSchema: GenMessage<PublishManyRequest> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_exchanges, 18);
+
+/**
+ * @generated from message raftmq.v1.PublishManyItem
+ */
+export type PublishManyItem = Message<"raftmq.v1.PublishManyItem"> & {
+  /**
+   * @generated from oneof raftmq.v1.PublishManyItem.request
+   */
+  request: {
+    /**
+     * @generated from field: raftmq.v1.PublishRequest publish = 1;
+     */
+    value: PublishRequest;
+    case: "publish";
+  } | {
+    /**
+     * @generated from field: raftmq.v1.ProduceRequest produce = 2;
+     */
+    value: ProduceRequest;
+    case: "produce";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message raftmq.v1.PublishManyItem.
+ * Use `create(PublishManyItemSchema)` to create a new message.
+ */
+export const PublishManyItemSchema: GenMessage<PublishManyItem> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_exchanges, 19);
+
+/**
+ * @generated from message raftmq.v1.PublishManyResponse
+ */
+export type PublishManyResponse = Message<"raftmq.v1.PublishManyResponse"> & {
+  /**
+   * Results that have not been sent before, in any order.
+   *
+   * @generated from field: repeated raftmq.v1.PublishManyResult results = 1;
+   */
+  results: PublishManyResult[];
+};
+
+/**
+ * Describes the message raftmq.v1.PublishManyResponse.
+ * Use `create(PublishManyResponseSchema)` to create a new message.
+ */
+export const PublishManyResponseSchema: GenMessage<PublishManyResponse> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_exchanges, 20);
+
+/**
+ * @generated from message raftmq.v1.PublishManyResult
+ */
+export type PublishManyResult = Message<"raftmq.v1.PublishManyResult"> & {
+  /**
+   * The zero-based index of the request in `items`.
+   *
+   * @generated from field: uint32 position = 1;
+   */
+  position: number;
+
+  /**
+   * What Publish or Produce would have returned.
+   *
+   * @generated from oneof raftmq.v1.PublishManyResult.result
+   */
+  result: {
+    /**
+     * @generated from field: raftmq.v1.PublishResponse published = 2;
+     */
+    value: PublishResponse;
+    case: "published";
+  } | {
+    /**
+     * @generated from field: raftmq.v1.ProduceResponse produced = 3;
+     */
+    value: ProduceResponse;
+    case: "produced";
+  } | {
+    /**
+     * @generated from field: raftmq.v1.Error error = 4;
+     */
+    value: Error;
+    case: "error";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message raftmq.v1.PublishManyResult.
+ * Use `create(PublishManyResultSchema)` to create a new message.
+ */
+export const PublishManyResultSchema: GenMessage<PublishManyResult> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_exchanges, 21);
 
 /**
  * How an exchange matches its bindings.
@@ -881,6 +1007,19 @@ export const Exchanges: GenService<{
     methodKind: "unary";
     input: typeof PublishRequestSchema;
     output: typeof PublishResponseSchema;
+  },
+  /**
+   * Handles several Publish and Produce requests at once, which costs much less than a call for
+   * each. The client sends one message, and the stream ends when every request has its result.
+   * Each request is authorized, counted against quotas and deduplicated separately, and a slow one
+   * does not delay the results of the others. They are appended in no particular order.
+   *
+   * @generated from rpc raftmq.v1.Exchanges.PublishMany
+   */
+  publishMany: {
+    methodKind: "bidi_streaming";
+    input: typeof PublishManyRequestSchema;
+    output: typeof PublishManyResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_raftmq_v1_exchanges, 0);
