@@ -1325,7 +1325,10 @@ type ReceiveResponse struct {
 	// next failure makes it a dead letter. The partition gives this `worker` nothing else until it is
 	// settled. Do not take a second suspect from another partition meanwhile, so that a crash makes
 	// only one dead letter.
-	IsSuspect     bool `protobuf:"varint,9,opt,name=is_suspect,json=isSuspect,proto3" json:"is_suspect,omitempty"`
+	IsSuspect bool `protobuf:"varint,9,opt,name=is_suspect,json=isSuspect,proto3" json:"is_suspect,omitempty"`
+	// The group has `drain_per_s`. A worker should prefetch next to nothing, because messages that it
+	// saves up while its handler is slow would exceed that rate afterwards.
+	IsRateLimited bool `protobuf:"varint,10,opt,name=is_rate_limited,json=isRateLimited,proto3" json:"is_rate_limited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1419,6 +1422,13 @@ func (x *ReceiveResponse) GetOffersStream() bool {
 func (x *ReceiveResponse) GetIsSuspect() bool {
 	if x != nil {
 		return x.IsSuspect
+	}
+	return false
+}
+
+func (x *ReceiveResponse) GetIsRateLimited() bool {
+	if x != nil {
+		return x.IsRateLimited
 	}
 	return false
 }
@@ -5738,7 +5748,7 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x1a\n" +
 	"\bfailures\x18\x06 \x01(\rR\bfailures\x12$\n" +
 	"\x0eappend_time_ms\x18\a \x01(\x03R\fappendTimeMs\x123\n" +
-	"\x16first_delivery_time_ms\x18\b \x01(\x03R\x13firstDeliveryTimeMs\"\x97\x03\n" +
+	"\x16first_delivery_time_ms\x18\b \x01(\x03R\x13firstDeliveryTimeMs\"\xbf\x03\n" +
 	"\x0fReceiveResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x123\n" +
 	"\bmessages\x18\x02 \x03(\v2\x17.raftmq.v1.QueueMessageR\bmessages\x12/\n" +
@@ -5749,7 +5759,9 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\x14single_active_worker\x18\a \x01(\bR\x12singleActiveWorker\x12#\n" +
 	"\roffers_stream\x18\b \x01(\bR\foffersStream\x12\x1d\n" +
 	"\n" +
-	"is_suspect\x18\t \x01(\bR\tisSuspect\"T\n" +
+	"is_suspect\x18\t \x01(\bR\tisSuspect\x12&\n" +
+	"\x0fis_rate_limited\x18\n" +
+	" \x01(\bR\risRateLimited\"T\n" +
 	"\x0eVerdictFailure\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12&\n" +
 	"\x05error\x18\x02 \x01(\v2\x10.raftmq.v1.ErrorR\x05error\"\xb1\x01\n" +

@@ -73,14 +73,6 @@ class _Sender(Protocol):
     ) -> Published: ...  # fmt: skip
 
 
-class _ReplyReader(Consumer):
-    def restart_failed_fetches(self) -> None:
-        """Continue in the partitions that were unavailable for too long, without skipping a record."""
-        for fetcher in self._fetchers.values():
-            if fetcher.error is not None:
-                fetcher.start()
-
-
 class Requester:
     """Sends concurrent requests, and reads their replies from one topic. Create it with `Client.requester`.
 
@@ -181,11 +173,11 @@ class Requester:
             self._read(reader), loop=asyncio.get_running_loop(), name="raftmq-replies", eager_start=True
         )
 
-    async def _open_reader(self, start: Start) -> _ReplyReader:
-        reader = _ReplyReader(self.reply_to, self._router, _READING, partitions=None, start=start, until=None)
+    async def _open_reader(self, start: Start) -> Consumer:
+        reader = Consumer(self.reply_to, self._router, _READING, partitions=None, start=start, until=None)
         return await reader.__aenter__()
 
-    async def _read(self, reader: _ReplyReader) -> None:
+    async def _read(self, reader: Consumer) -> None:
         """Pass replies to their requests until an error occurs that neither waiting nor a new reader cures."""
         reason = "the requester is closed"
         try:
@@ -203,7 +195,6 @@ class Requester:
                 except RaftmqError as error:
                     if not error.retriable:
                         raise
-                    reader.restart_failed_fetches()
         except RaftmqError as error:
             reason = error.message
         finally:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 from raftmq.client.net import protobuf_conversion
 from raftmq.client.net.protobuf_conversion import to_duration, validating_constructor
 from raftmq.client.net.router import HasHeader, Router
-from raftmq.client.producing.record_encoding import check_acks, record_to_proto
+from raftmq.client.producing.record_encoding import check_acks, delays_of, record_to_proto
 from raftmq.client.queues.stop_limit import ShutdownTimeout
 from raftmq.client.retry import OutcomeTracker
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
@@ -263,6 +263,7 @@ class Settler:
             tokens=tokens,
             processed_keys=processed_keys,
             records=[record_to_proto(record, self._router.metadata.clock) for record in records],
+            delays_ms=delays_of(records),
             acks=acks.value,
         )
         request.timeout.FromMilliseconds(min(self._timeout_ms, CALL_TIMEOUT_MS))
