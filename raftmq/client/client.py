@@ -20,7 +20,7 @@ from raftmq.client.admin.queues import Queues
 from raftmq.client.admin.topics import Admin
 from raftmq.client.admin.transactions import Transactions
 from raftmq.client.callbacks import is_async
-from raftmq.client.completion.failures import close_at_end_of_block
+from raftmq.client.completion.failures import close_at_end_of_block, is_interruption
 from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.consuming.consumer import Consumer, Start, Until, check_place, list_offsets
 from raftmq.client.consuming.fetcher import FetchSettings
@@ -44,10 +44,10 @@ from raftmq.client.queues.traced import TracedWorker
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy, may_retry_read
 from raftmq.client.tracing import is_tracing
+from raftmq.client.transactions.known_ids import KnownIds
 from raftmq.client.transactions.manager import (
     TIMEOUT_MS_MAX,
     TIMEOUT_MS_MIN,
-    TransactionManager,
     TransactionSettings,
 )
 from raftmq.client.transactions.transaction import Transaction
@@ -140,8 +140,7 @@ class Client(PublishingClient):
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
         super().__init__(Router(self._metadata, self._retry_policy))
         self._open_objects = open_objects or OpenObjects()
-        self._transaction_managers: dict[str, TransactionManager] = {}
-        """The state of each transactional id that this client has used."""
+        self._transactional_ids = KnownIds(self._router)
         self.admin = Admin(self._router)
         """Manages topics, quotas and ACLs."""
         self.cluster = Cluster(self._router)
@@ -459,10 +458,8 @@ class Client(PublishingClient):
         if consumer is not None and not isinstance(consumer, GroupConsumer):
             raise InvalidArgument(f"consumer must be a GroupConsumer, not {consumer!r}", field="consumer")
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
-        user = self._transaction_managers.get(id)
-        if user is None:
-            user = self._transaction_managers[id] = TransactionManager(id, self._router)
-        return Transaction(user, TransactionSettings(timeout_ms, to_compression(compression)), consumer)
+        settings = TransactionSettings(timeout_ms, to_compression(compression))
+        return Transaction(self._transactional_ids.manager(id), settings, consumer)
 
     async def __aenter__(self) -> Self:
         limit_ms = self._connect_timeout_ms
@@ -488,6 +485,8 @@ class Client(PublishingClient):
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if is_interruption(error):
+            self._open_objects.note_interrupted()
         await close_at_end_of_block(self.close(), error)
 
     async def close(self) -> None:
@@ -499,8 +498,7 @@ class Client(PublishingClient):
         try:
             await self._open_objects.close()
         finally:
-            for user in self._transaction_managers.values():
-                await user.close()
+            await self._transactional_ids.close()
             await self._pool.close()
             await self._metadata.close()
 

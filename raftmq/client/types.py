@@ -205,7 +205,10 @@ def record_class(topic_id: int) -> type[ConsumedRecord]:
 
 @dataclass(frozen=True, slots=True)
 class ConsumedBatch:
-    """A non-empty run of consecutive records from one partition."""
+    """A non-empty run of consecutive records from one partition.
+
+    Small stored batches are joined, up to 1,000 records or about a second of the application's work.
+    """
 
     topic: str
     partition: int

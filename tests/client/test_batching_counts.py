@@ -15,6 +15,7 @@ import pytest
 import raftmq
 from raftmq.blocking import BlockingClient
 from raftmq.client import Client
+from tests.clock import LoopClock
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster
 from tests.support.client.consumer import fill
@@ -88,6 +89,46 @@ async def test_blocking_program_works_in_batches(
     await program(cluster, work)
     assert 0 < len(crossings) < CROSSINGS_MAX
     assert len(cluster.calls) < CALLS_MAX
+
+
+def transact_for_each_batch(client: BlockingClient) -> None:
+    with client.consumer("orders", group="billing") as consumer:
+        for batch in consumer.batches():
+            with client.transaction("billing", consumer) as transaction:
+                for record in batch.records:
+                    transaction.send("bills", record.value)
+            if batch.next_offset == batch.high_watermark:
+                return
+
+
+def read_alone(client: BlockingClient) -> None:
+    with client.consumer("orders", start="earliest") as consumer:
+        assert [record.offset for record in islice(consumer, RECORDS)] == list(range(RECORDS))
+
+
+@pytest.mark.parametrize("work", [read_alone, read_in_group, transact_for_each_batch])
+async def test_records_that_were_stored_one_by_one_are_read_in_batches(
+    cluster: Cluster, crossings: list[object], work: Callable[[BlockingClient], None]
+) -> None:
+    fill(cluster.create("orders")[0], RECORDS, size=1)
+    cluster.create("bills")
+    await program(cluster, work)
+    assert 0 < len(crossings) < CROSSINGS_MAX
+    assert len(cluster.calls) < CALLS_MAX
+
+
+async def test_batches_shrink_when_the_application_slows_down(
+    cluster: Cluster, client: Client, clock: LoopClock
+) -> None:
+    fill(cluster.create("orders")[0], 200, size=1)
+    sizes = []
+    async with client.consumer("orders", start="earliest", until="high_watermark") as consumer:
+        async for batch in consumer.batches():
+            sizes.append(len(batch.records))
+            if len(sizes) >= 4:
+                clock.advance(2 * len(batch.records))
+    assert sizes[0] == 1 < sizes[3]
+    assert set(sizes[4:]) == {1}
 
 
 async def test_loop_over_messages_acknowledges_in_batches(cluster: Cluster, client: Client) -> None:

@@ -113,6 +113,16 @@ async def test_malformed_batch_is_skipped_and_reported(
     assert "t/0: skipping the malformed records at offsets 6 to 8" in caplog.text
 
 
+async def test_prefetch_limit_counts_decompressed_bytes(cluster: Cluster, client: Client) -> None:
+    (partition,) = cluster.create("t")
+    for _ in range(50):
+        partition.append(make_batch([types_pb2.Record(value=bytes(100_000))], codec=types_pb2.CODEC_ZSTD))
+    async with client.consumer("t", start="earliest", prefetch_bytes=200_000) as consumer:
+        await anext(consumer)
+        assert sum(batch.count for batch in consumer._fetchers[0]._ready) <= 2
+        assert len(await take(consumer, 49)) == 49
+
+
 async def test_consumer_interleaves_partitions_and_keeps_each_in_order(cluster: Cluster, client: Client) -> None:
     topic = cluster.create("t", partitions=3)
     everything = [fill(partition, batches=5) for partition in topic]
@@ -130,7 +140,7 @@ async def test_consuming_by_batch_yields_every_record_in_order(cluster: Cluster,
         batches = [batch async for batch in consumer.batches()]
         assert consumer.position(0) == 12
     assert [record.value for batch in batches for record in batch.records] == everything
-    assert [batch.next_offset for batch in batches] == [3, 6, 9, 12]
+    assert all(batch.next_offset == batch.records[-1].offset + 1 for batch in batches)
     assert {batch.high_watermark for batch in batches} == {12}
 
 

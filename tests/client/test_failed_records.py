@@ -225,3 +225,73 @@ async def test_member_commits_nothing_and_raises_until_a_failure_is_taken(cluste
         relaying = asyncio.create_task(relay())
         await until(lambda: cluster.requests(rpc_methods.COMMIT_OFFSETS)[-1].offsets[0].offset == 3)
         relaying.cancel()
+
+
+@pytest.mark.parametrize("commit", ["after", "manual"])
+async def test_member_commits_nothing_when_a_taken_error_ends_its_loop(
+    cluster: Cluster, client: Client, commit: Any
+) -> None:
+    fill(cluster.create("orders")[0], 1)
+    cluster.create("bills")
+    cluster.script("Produce", REJECTED)
+    orders = client.consumer("orders", group="g", commit=commit, on_revoked=lambda _: orders.commit())
+    with pytest.raises(errors.CorruptBatch):
+        async with client.producer("bills") as bills, orders:
+            await asyncio.gather(*[await bills.enqueue((await anext(orders)).value) for _ in range(3)])
+    assert (await client.groups.committed("g"))["orders", 0].offset == 0
+
+
+@both_clients
+async def test_commit_in_a_callback_leaves_the_current_record_out(cluster: Cluster, kind: str) -> None:
+    fill(cluster.create("orders")[0], 1)
+
+    async def work(client: Any) -> None:
+        orders = client.consumer("orders", group="g", commit="manual", on_revoked=lambda _: orders.commit())
+        async with block(orders):
+            while (await following(orders)).offset < 2:
+                pass
+
+    await on_client(kind, cluster, work)
+    assert cluster.requests(rpc_methods.COMMIT_OFFSETS)[-1].offsets[0].offset == 2
+
+
+async def test_ack_in_a_pool_of_tasks_waits_for_their_records(cluster: Cluster, client: Client) -> None:
+    fill(cluster.create("orders")[0], 1, size=2)
+    cluster.create("bills")
+    cluster.script("Produce", REJECTED)
+    handed = asyncio.Queue[raftmq.QueueMessage]()
+
+    async def relay() -> None:
+        message = await handed.get()
+        await bills.enqueue(b"bill")
+        await message.ack()
+
+    async with client.producer("bills") as bills, client.queue("orders", "billing") as worker:
+        first, second = asyncio.create_task(relay()), asyncio.create_task(relay())
+        handed.put_nowait(failed := await anext(worker))
+        with pytest.raises(errors.CorruptBatch):
+            await first
+        handed.put_nowait(await anext(worker))
+        await second  # the failure was before its time
+        await failed.release()
+        assert bills.clear_failures()
+    assert await acked(client) == 1
+
+
+@pytest.mark.parametrize("passes", range(0, 40, 3))
+@pytest.mark.parametrize("stream", [False, True])
+async def test_producer_delivers_its_records_after_the_program_cancels_all_tasks(
+    cluster: Cluster, passes: int, stream: bool
+) -> None:
+    bills = cluster.create("bills")[0]
+    before = asyncio.all_tasks()
+    async with raftmq.connect(cluster.addresses) as client, client.producer("bills", stream=stream) as producer:
+        if passes % 2:
+            await producer.send(b"first")
+        for number in range(passes + 1):
+            await producer.enqueue(b"%d" % number)
+            await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - before:
+            if "raftmq/client" in task.get_coro().cr_code.co_filename:  # the others are those of the nodes
+                task.cancel()
+    assert bills.end == passes % 2 + passes + 1

@@ -88,6 +88,7 @@ def caused() -> Exception:
     ("make", "text"),
     [
         (Unprintable, "Unprintable"),
+        (lambda: BaseException("no exit"), "BaseException: no exit"),
         (caused, "RuntimeError: the mail was not sent (caused by ConnectionRefusedError: port 25)"),
         (
             lambda: ExceptionGroup("", [KeyError(1), ExceptionGroup("", [OSError("full")])]),
@@ -95,7 +96,7 @@ def caused() -> Exception:
         ),
     ],
 )
-async def test_retry_names_the_real_cause(make: Callable[[], Exception], text: str) -> None:
+async def test_retry_names_the_real_cause(make: Callable[[], BaseException], text: str) -> None:
     async def handle(_: QueueMessage) -> None:
         raise make()
 

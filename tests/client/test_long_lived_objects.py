@@ -9,6 +9,7 @@ import pytest
 
 from raftmq import errors
 from raftmq.client import Client, NewRecord, Requester
+from raftmq.client.transactions import known_ids
 from raftmq.sim import Cluster
 
 pytestmark = pytest.mark.extended
@@ -90,3 +91,39 @@ def test_table_publishing_and_administration_work_after_a_long_outage(sim: Clust
             assert dict(table) == {b"apple": b"1.20", b"pear": b"1.20"}
 
     sim.run(work(), limit_s=3 * OUTAGE_S)
+
+
+def test_group_that_starts_at_the_end_keeps_that_position_however_soon_its_first_member_leaves(sim: Cluster) -> None:
+    async def work() -> None:
+        async with sim.client() as client, client.producer("quotes") as producer:
+            await producer.send(b"before")
+            async with client.consumer("quotes", group="g", start="latest"):
+                pass
+            await producer.send(b"between")
+            async with asyncio.timeout(60), client.consumer("quotes", group="g", start="latest") as consumer:
+                assert (await anext(consumer)).value == b"between"
+
+    sim.run(work())
+
+
+def test_client_forgets_old_transactional_ids_unless_they_are_fenced(
+    sim: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(known_ids, "IDS_MAX", 3)
+
+    async def transact(client: Client, name: str) -> None:
+        async with client.transaction(name) as transaction:
+            await transaction.send("quotes", b"")
+
+    async def work() -> None:
+        async with sim.client() as client, sim.client() as successor:
+            await transact(client, "fenced")
+            await transact(successor, "fenced")
+            for _ in range(2):
+                with pytest.raises(errors.FencedProducer):
+                    await transact(client, "fenced")
+                for number in range(5):
+                    await transact(client, f"request-{number}")
+            assert list(client._transactional_ids._managers) == ["fenced", "request-3", "request-4"]
+
+    sim.run(work())

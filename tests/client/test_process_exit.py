@@ -38,6 +38,27 @@ child.start()
 child.join()
 sys.exit(child.exitcode)
 """
+CANCELLED = """
+import asyncio, contextlib, sys, raftmq
+async def serve(client, sent):
+    async with client.producer("bills") as producer:
+        await producer.enqueue(b"0")
+        sent.set()
+        await asyncio.Event().wait()
+async def main():
+    async with raftmq.connect(sys.argv[1]) as client:
+        serving = asyncio.create_task(serve(client, sent := asyncio.Event()))
+        await sent.wait()
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await serving
+asyncio.run(main())
+"""
+IN_EXIT_HANDLER = """
+import atexit, sys, raftmq.blocking
+atexit.register(lambda: raftmq.blocking.connect(sys.argv[1]).open().producer("bills").open().post(b"0"))
+"""
 REJECTED = Fault(refuse=errors.CorruptBatch("as planned"))
 
 
@@ -85,3 +106,14 @@ async def test_child_of_multiprocessing_delivers_its_records_or_fails(cluster: C
     assert (await run(IN_CHILD, cluster), bills.values()) == ((0, ""), [b"0"])
     cluster.script("Produce", REJECTED)
     assert (await run(IN_CHILD, cluster))[0] == 1
+
+
+@pytest.mark.parametrize("source", [CANCELLED, IN_EXIT_HANDLER], ids=["cancelled", "in an exit handler"])
+async def test_process_succeeds_only_if_its_record_is_stored(cluster: Cluster, source: str) -> None:
+    bills = cluster.create("bills")[0]
+    assert (await run(source, cluster))[0] == 0
+    assert bills.end == 1
+    cluster.script("Produce", REJECTED)
+    status, output = await run(source, cluster)
+    assert status == 1
+    assert "unfinished work" in output

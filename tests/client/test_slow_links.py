@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.client.consuming import fetcher
+from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.fetcher import FetchSettings, PartitionFetcher
 from raftmq.client.net import connection, connection_monitor
 from raftmq.client.net.connection import Address, CallSize, NodeChannel
@@ -159,6 +160,7 @@ async def test_fetch_size_shrinks_on_a_slow_link(clock: LoopClock, seconds: floa
         0,
         cast(Router, SimpleNamespace(to_partition=to_partition, policy=QUICK)),
         FetchSettings(MIB, 0, Isolation.COMMITTED, 2**31 - 1, 1_000, on_trimmed="error"),
+        BatchPace(),
         start=0,
         end=10,
         on_change=lambda: done.set() if len(asked) == 10 or reading.error else None,

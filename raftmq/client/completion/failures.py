@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Iterable
 
 from raftmq.errors import RaftmqError
@@ -13,7 +14,7 @@ class Failure:
     The records of one handler are a part of that `whole`. Only counts are kept, so an outage takes no memory.
     """
 
-    __slots__ = ("_whole", "count", "error", "is_cleared", "topic")
+    __slots__ = ("_whole", "count", "error", "is_cleared", "last_at", "topic")
 
     def __init__(self, topic: str, error: RaftmqError, whole: Failure | None = None) -> None:
         self.topic = topic
@@ -22,6 +23,8 @@ class Failure:
         """The number of records whose error the program has not taken."""
         self.is_cleared = False
         """Whether the program has taken all of them at once, with `Producer.clear_failures`."""
+        self.last_at = 0.0
+        """The event loop time at which the last record failed."""
         self._whole = whole
 
     @property
@@ -53,6 +56,11 @@ class Failure:
 def standing_error(failures: Iterable[Failure]) -> RaftmqError | None:
     """Return the error of the first failure that stands, if any does."""
     return next((failure.to_error() for failure in failures if failure.stands), None)
+
+
+def is_interruption(raised: BaseException | None) -> bool:
+    """Return whether a block has ended in a way that programs catch as their normal end, ignoring its notes."""
+    return isinstance(raised, KeyboardInterrupt | asyncio.CancelledError)
 
 
 async def close_at_end_of_block(closing: Awaitable[None], raised: BaseException | None) -> None:

@@ -97,6 +97,11 @@ def holder_for(identity: int) -> Holder:
     return holder
 
 
+def is_caller_among(holders: Sequence[Holder]) -> bool:
+    """Return whether the records that the caller enqueues belong to one of `holders`."""
+    return _holder.get() in holders
+
+
 def records_of_caller(loop_id: int) -> HandlerRecords | None:
     """Return where a record belongs that the caller enqueues now, or None if it has never held a message."""
     holder = _holder.get()

@@ -16,6 +16,10 @@ class OpenWorker(Protocol):
 
 
 class OpenProducer(OpenWorker, Protocol):
+    topic: str
+    _is_interrupted: bool
+
+    def _failed_since(self, since: float) -> RaftmqError | None: ...
     async def _wait_for_records(self) -> None: ...
     def _unfinished_error(self) -> RaftmqError | None: ...
 
@@ -47,6 +51,27 @@ class OpenObjects:
         """Wait until every record that was enqueued so far, on any thread, is stored or has failed."""
         for producer in list(self._producers):
             await producer._wait_for_records()
+
+    async def wait_for_relayed_records(self, source: str, since: float) -> None:
+        """Wait for all records that a message from the topic `source` may have led to, and raise the error of one that
+        has failed since the event loop time `since`.
+
+        Records for `source` itself are left out, because they may be waiting for this message to make room.
+        """
+        for producer in [producer for producer in self._producers if producer.topic != source]:
+            await producer._wait_for_records()
+            if (error := producer._failed_since(since)) is not None:
+                raise error
+
+    def note_interrupted(self) -> None:
+        """Record that Ctrl-C or a cancellation will hide the errors of closing."""
+        for producer in self._producers:
+            producer._is_interrupted = True
+
+    def report_at_exit(self, find_error: Callable[[], RaftmqError | None]) -> None:
+        """Fail the process if a closed producer still has a failure at its end."""
+        if self._outlives_loop:
+            process_exit.remember(find_error)
 
     def unfinished_error(self) -> RaftmqError | None:
         """Return an error if a record is unsent, or its failure stands. This needs no event loop."""
@@ -89,6 +114,16 @@ class CommitBarrier:
         """Wait until every record that was enqueued so far is stored or has failed, and then call `check`."""
         await self._objects.wait_for_records()
         self.check()
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether a failure stands, or was taken after the last `forget_taken`."""
+        return bool(self._failures)
+
+    def forget_taken(self) -> None:
+        """Record that the program has gone on after the errors that it has taken."""
+        if self._failures:
+            self._failures = [failure for failure in self._failures if failure.stands]
 
     def check(self) -> None:
         """Raise the error of a failure that stands."""

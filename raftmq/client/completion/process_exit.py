@@ -9,6 +9,8 @@ import asyncio
 import atexit
 import os
 import sys
+from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from traceback import format_exception_only
 from typing import Protocol
@@ -22,17 +24,29 @@ class Unclosed(Protocol):
 
 
 _unclosed: dict[Unclosed, asyncio.AbstractEventLoop] = {}
+_hidden_failures: deque[Callable[[], RaftmqError | None]] = deque(maxlen=100)
+"""Each returns the error of a closed producer's failure, unless the program has taken it by now."""
 _registered_in = 0
 """The id of the process that has registered `_close_all`. A forked child inherits objects that are not its own."""
 
 
-def watch(objects: Unclosed, loop: asyncio.AbstractEventLoop) -> None:
+def _register() -> None:
     global _registered_in
     if _registered_in != os.getpid():
         _registered_in = os.getpid()
         _unclosed.clear()
+        _hidden_failures.clear()
         atexit.register(_close_all)
+
+
+def watch(objects: Unclosed, loop: asyncio.AbstractEventLoop) -> None:
+    _register()
     _unclosed[objects] = loop
+
+
+def remember(find_error: Callable[[], RaftmqError | None]) -> None:
+    if find_error() is not None:
+        _hidden_failures.append(find_error)
 
 
 def forget(objects: Unclosed) -> None:
@@ -43,6 +57,7 @@ def _close_all() -> None:
     if _registered_in != os.getpid():
         return
     errors = [error for objects, loop in list(_unclosed.items()) if (error := _close(objects, loop)) is not None]
+    errors += filter(None, (find_error() for find_error in _hidden_failures))
     _unclosed.clear()
     for error in errors:
         print("raftmq: the program has ended with unfinished work:", *format_exception_only(error), file=sys.stderr)
@@ -81,3 +96,6 @@ def _fail_process() -> None:
         sys.stdout.flush()
         os._exit(1)
     vars(sys)["_raftmq_failed_exit"] = _FailedExit()
+
+
+_register()  # as early as possible, so that it runs after the program's own exit handlers

@@ -8,8 +8,8 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from math import inf
 from typing import Literal
 
 from raftmq.client.consuming.consumer import list_offsets
@@ -80,7 +80,7 @@ class OwnedPartition:
     """The records of `batch` that have not been returned to the application yet."""
     pending_end: int = 0
     """The offset after `batch`."""
-    begun: float = inf
+    begun: int | None = None
     """In commit mode "before", the committed offset. Only records below it may be returned to the application."""
     committed: int = -1
     """The committed offset when this member lost the partition, or -1 if there was none."""
@@ -277,6 +277,10 @@ async def starting_offsets(
     return starts
 
 
+_is_in_callback = ContextVar("raftmq_is_in_callback", default=False)
+is_in_callback = _is_in_callback.get
+
+
 async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[Partition]) -> None:
     """Run an application callback in the event loop.
 
@@ -286,6 +290,7 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
         return
     loop = asyncio.get_running_loop()
     began = loop.time()
+    token = _is_in_callback.set(True)
     try:
         result = callback(partitions)
         if (blocked_s := loop.time() - began) > BLOCKED_S:
@@ -300,6 +305,8 @@ async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[
         if is_current_task_cancelling():
             raise
         raise RuntimeError("a consumer callback failed because a task that it awaited was cancelled") from error
+    finally:
+        _is_in_callback.reset(token)
 
 
 def offsets_to_commit(given: object) -> Mapping[Partition, int]:
@@ -447,18 +454,32 @@ class OffsetCommitter:
         uncommitted = [partition for partition in left if self.committed.get(partition.key, -1) < partition.done]
         if not uncommitted:
             return
-        request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
-        response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=AFTERWARDS_MS)
-        stored_offsets = {(stored.topic, stored.partition): stored.offset for stored in response.offsets}
+        stored_offsets = await self._fetch_as_outsider()
         done = {
             pending.key: pending.done
             for pending in uncommitted
             if stored_offsets.get(pending.key, -1) == pending.committed
         }
-        if done:
-            topic_ids = {partition.key: partition.topic_id for partition in uncommitted}
-            offsets = _offsets_to_proto(done, {}, topic_ids)
-            commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
+        await self._commit_as_outsider(done, {partition.key: partition.topic_id for partition in uncommitted})
+
+    async def commit_missing_before_joining(self, starts: Mapping[Partition, tuple[int, int]]) -> None:
+        """Commit the (topic id, offset) of each partition that has no offset. Raises GroupNotEmpty."""
+        try:
+            stored_offsets = await self._fetch_as_outsider()
+        except NotFound:
+            stored_offsets = {}
+        missing = {key: offset for key, (_, offset) in starts.items() if key not in stored_offsets}
+        await self._commit_as_outsider(missing, {key: topic_id for key, (topic_id, _) in starts.items()})
+
+    async def _fetch_as_outsider(self) -> dict[Partition, int]:
+        request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
+        response = await self._calls.call(rpc_methods.FETCH_OFFSETS, request, timeout_ms=AFTERWARDS_MS)
+        return {(stored.topic, stored.partition): stored.offset for stored in response.offsets}
+
+    async def _commit_as_outsider(self, offsets: Mapping[Partition, int], topic_ids: Assignment) -> None:
+        if offsets:
+            wire = _offsets_to_proto(offsets, {}, topic_ids)
+            commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=wire)
             await _send_commit(self._calls, commit, AFTERWARDS_MS)
 
     async def run_auto_commit(self, done: Callable[[], Awaitable[Mapping[Partition, int]]], interval_ms: int) -> None:

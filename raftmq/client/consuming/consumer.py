@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Literal, Self
 
+from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
 from raftmq.client.net import protobuf_conversion
 from raftmq.client.net.event_loop import BatchIterator, LoopAffinity
@@ -135,6 +136,7 @@ class Consumer:
         self.topic = topic
         self._router = router
         self._settings = settings
+        self._pace = BatchPace()
         self._partitions = partitions
         self._start = start
         self._until = until
@@ -265,6 +267,7 @@ class Consumer:
             partition,
             self._router,
             self._settings,
+            self._pace,
             start=start,
             end=end,
             on_change=self._changed.set,

@@ -9,9 +9,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from typing import Literal
 
+from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.net.connection import CallSize
 from raftmq.client.net.protobuf_conversion import in_range, validating_constructor
 from raftmq.client.net.router import Router
@@ -93,7 +94,7 @@ class FetchedBatch:
     """One or more consecutive records. The iterator can be used only once."""
     count: int
     size: int
-    """The size in bytes of the stored batch, or of the decoded piece of a very large one."""
+    """The size in bytes of the records, after decompression."""
     next_offset: int
     """This field and the next mean the same as in `ConsumedBatch`."""
     high_watermark: int
@@ -113,6 +114,7 @@ class PartitionFetcher:
         partition: int,
         router: Router,
         settings: FetchSettings,
+        pace: BatchPace,
         *,
         start: int,
         end: int | None,
@@ -131,6 +133,7 @@ class PartitionFetcher:
         self.error: RaftmqError | None = None
         self._router = router
         self._settings = settings
+        self._pace = pace
         self._topic_id = topic_id
         self._may_be_newer = may_be_newer
         self._fetch_offset = start
@@ -180,7 +183,7 @@ class PartitionFetcher:
         only once.
         """
         if self._ready:
-            fetched = self._ready.popleft()
+            fetched = self._join_ready_batches()
             self._ready_bytes -= fetched.size
             self._has_capacity.set()
             return fetched
@@ -189,6 +192,24 @@ class PartitionFetcher:
                 self.error = None
             raise error
         return None
+
+    def _join_ready_batches(self) -> FetchedBatch:
+        """Remove the first ready batch, with as many of the following ones as the consumer's pace allows."""
+        ready = self._ready
+        now = asyncio.get_running_loop().time()
+        records_max, bytes_max = self._pace.records_max(now), self._settings.max_bytes
+        parts = [ready.popleft()]
+        count, size = parts[0].count, parts[0].size
+        while ready and count + ready[0].count <= records_max and size + ready[0].size <= bytes_max:
+            count += ready[0].count
+            size += ready[0].size
+            parts.append(ready.popleft())
+        self._pace.note_taken(count, now)
+        last = parts[-1]
+        if len(parts) == 1:
+            return last
+        records = chain.from_iterable([part.records for part in parts])
+        return FetchedBatch(records, count, size, last.next_offset, last.high_watermark)
 
     def start(self) -> None:
         self._last_response_at = asyncio.get_running_loop().time()
@@ -355,7 +376,10 @@ class PartitionFetcher:
             if (whole := decode_in_one_piece(stored.header, stored.records)) is None:
                 await self._accept_in_pieces(stored, response.high_watermark)
             else:
-                self._add_piece(stored, whole, len(stored.records), response.high_watermark)
+                self._add_piece(stored, whole, response.high_watermark)
+                if self._ready_bytes >= self._settings.prefetch_bytes:  # a response can grow a thousandfold
+                    self._on_change()
+                    await self._wait_for_capacity()
         self._adapt_fetch_size(fetched)
         if response.next_offset != self._fetch_offset:
             raise DataLoss(
@@ -369,7 +393,7 @@ class PartitionFetcher:
         """Decode a batch that is too large to hold in memory, no faster than the consumer takes its records."""
         pieces = decode_large_batch(stored.header, stored.records, self._fetch_offset - stored.base_offset)
         while (piece := await asyncio.to_thread(next, pieces, None)) is not None:
-            self._add_piece(stored, piece, len(piece.raw), high_watermark)
+            self._add_piece(stored, piece, high_watermark)
             self._on_change()
             await self._wait_for_capacity()
 
@@ -395,8 +419,8 @@ class PartitionFetcher:
                 outcome=Outcome.NOT_APPLIED,
             )
 
-    def _add_piece(self, stored: types_pb2.StoredBatch, piece: Piece, size: int, high_watermark: int) -> None:
-        """Make the records of `piece` from the fetch offset on ready, where they count as `size` bytes.
+    def _add_piece(self, stored: types_pb2.StoredBatch, piece: Piece, high_watermark: int) -> None:
+        """Make the records of `piece` from the fetch offset on ready.
 
         Malformed records are skipped. The checksum was right, so their producer has sent them like that.
         """
@@ -441,8 +465,8 @@ class PartitionFetcher:
             repeat(stored.leader_epoch),
         )
         wanted = islice(records, first, end)
-        self._ready.append(FetchedBatch(wanted, end - first, size, high, high_watermark))
-        self._ready_bytes += size
+        self._ready.append(FetchedBatch(wanted, end - first, len(piece.raw), high, high_watermark))
+        self._ready_bytes += len(piece.raw)
 
     @property
     def _name(self) -> str:

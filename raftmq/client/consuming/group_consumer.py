@@ -26,6 +26,7 @@ from math import inf
 from typing import Self
 
 from raftmq.client.completion.open_objects import CommitBarrier, OpenObjects
+from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.commits import (
     CommitMetadata,
     Ends,
@@ -36,6 +37,7 @@ from raftmq.client.consuming.commits import (
     check_may_commit,
     check_metadata_partitions,
     high_watermarks,
+    is_in_callback,
     offsets_to_commit,
     raise_first_rejection,
     run_callback,
@@ -115,6 +117,7 @@ class GroupConsumer:
         self.group = calls.group
         self._router = router
         self._fetch_settings = fetch
+        self._pace = BatchPace()
         self._settings = settings
         self._is_static_member = bool(member.instance_id)
         self._membership = Membership(calls, member, self)
@@ -226,6 +229,8 @@ class GroupConsumer:
     ) -> None:
         """Commit all records returned so far, including the current one, or commit explicit `offsets`.
 
+        In a callback such as ``on_revoked``, the current record is left out, because the loop may not finish it.
+
         `offsets` works in any commit mode. It maps each assigned (topic, partition) to the next offset to read. You can
         also pass a record, which commits it and all earlier records of its partition. A commit does not change the
         consumer's position.
@@ -247,7 +252,7 @@ class GroupConsumer:
                 "the transaction"
             )
         if offsets is None:
-            await self._commit_returned(metadata)
+            await (self._commit_processed if is_in_callback() else self._commit_returned)(metadata)
             return
         topic_ids = topic_ids_of(offsets)
         offsets = dict(offsets_to_commit(offsets))
@@ -258,10 +263,19 @@ class GroupConsumer:
         chosen = {self._owned_partitions[key]: offset for key, offset in offsets.items()}
         await self._commit_for_application(chosen, metadata, only_advances=False)
 
+    async def _commit_processed(self, metadata: CommitMetadata) -> None:
+        """Commit for a callback, which cannot know whether the loop will finish the current record."""
+        processed = {owned: owned.done for owned in self._owned_partitions.values()}
+        await self._barrier.wait()
+        if self._has_gone_on_after_failures:
+            kept = {owned: offset for owned, offset in processed.items() if not owned.is_lost}
+            await self._commit_for_application(kept, metadata, only_advances=True)
+
     async def _commit_returned(self, metadata: CommitMetadata) -> None:
         current = self._processing_partition
         returned = {owned: owned.returned_end for owned in self._owned_partitions.values()}
         await self._barrier.wait()
+        self._barrier.forget_taken()
         is_late = current is not None and current.is_lost
         kept = {owned: offset for owned, offset in returned.items() if not owned.is_lost}
         await self._commit_for_application(kept, metadata, only_advances=True)
@@ -294,15 +308,17 @@ class GroupConsumer:
         owned = self._processing_partition
         if owned is None:
             return None
-        pending = owned.pending
-        left = len(pending)
         now = self._time()
-        if not pending or now >= self._may_take_until or owned.is_leaving or pending[0].offset >= owned.begun:
+        pending = owned.pending
+        if not pending or now >= self._may_take_until or owned.is_leaving:
             return None
         record = pending[0]
+        end = owned.pending_end if record is pending[-1] else record.offset + 1
+        if owned.begun is not None and record.offset >= owned.begun:
+            return None
         if owned.returned > owned.done:
             owned.done = owned.returned
-        owned.returned = record.offset + 1 if left > 1 else owned.pending_end
+        owned.returned = end
         self._membership.processing_since = now
         del pending[0]
         return record
@@ -329,6 +345,7 @@ class GroupConsumer:
         `after` gives the offset after the records that will be returned next.
         """
         self._loop_affinity.check()
+        self._barrier.forget_taken()
         while True:
             self._mark_processed()
             self._rotate_partitions()
@@ -421,7 +438,7 @@ class GroupConsumer:
         """Return whether the records below the offset `after` may be returned to the application. With at-most-once
         delivery (commit mode "before"), this commits that offset first, and returns True only if the commit succeeds.
         """
-        if after > owned.begun:
+        if owned.begun is not None and after > owned.begun:
             try:
                 if await self._committer.commit({owned.key: after}):
                     return False
@@ -439,6 +456,8 @@ class GroupConsumer:
                 await self._router.metadata.topic(topic)
             if self._settings.start == "latest":
                 self._ends = await high_watermarks(self._router, self._settings, self.topics)
+                if self._settings.commit != "none":
+                    await self._commit_starts(self._ends)
         self._is_closed = False
         self._time = asyncio.get_running_loop().time
         self._barrier.open()
@@ -448,7 +467,25 @@ class GroupConsumer:
         self._membership.start()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def _commit_starts(self, ends: Ends) -> None:
+        """Give a new group its starting offsets before joining, in case this member ends before it gets partitions.
+
+        The group's first member to commit has not yet entered its block, so it misses nothing if others commit later
+        ends: they have read those before they saw no offset.
+        """
+        topic_ids = {topic: self._router.metadata.image.topic_id(topic) or 0 for topic in self.topics}
+        starts = {
+            (topic, number): (topic_id, end)
+            for topic, topic_id in topic_ids.items()
+            for number, end in ends.get(topic_id, {}).items()
+            if end is not None
+        }
+        with contextlib.suppress(RaftmqError):  # such as GroupNotEmpty; the members commit them when they are assigned
+            await self._committer.commit_missing_before_joining(starts)
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is None:
+            self._barrier.forget_taken()
         await self.close()
 
     async def close(self) -> None:
@@ -458,6 +495,8 @@ class GroupConsumer:
         With an instance id, the partitions stay reserved for a successor until the session expires.
         """
         has_overslept = self._membership.is_expired_by_loop_stall  # read first: the next heartbeat may reset it
+        if self._processing_partition is None and not self._is_closed:
+            self._barrier.forget_taken()
         self._is_closed = True
         self._end_processing()
         self._changed.set()
@@ -703,12 +742,13 @@ class GroupConsumer:
             *key,
             self._router,
             self._fetch_settings,
+            self._pace,
             start=start,
             end=None,
             on_change=self._changed.set,
             topic_id=topic_id,
         )
-        begun = 0 if self._settings.commit == "before" else inf
+        begun = 0 if self._settings.commit == "before" else None
         self._owned_partitions[key] = OwnedPartition(key, fetcher, start, topic_id, begun=begun, former=former)
         fetcher.start()
 
@@ -750,7 +790,15 @@ class GroupConsumer:
             self._changed.set()
             return False
         self._is_commit_withheld = False
-        return True
+        return self._has_gone_on_after_failures
+
+    @property
+    def _has_gone_on_after_failures(self) -> bool:
+        """Whether the application has asked for a record since it last took an error. Until then, that error may be
+        about to end its loop, as when ``asyncio.gather`` has taken the errors of all receipts and raises the first.
+        """
+        is_waiting = self._processing_partition is None and not self._is_closed
+        return is_waiting or not self._barrier.has_failures
 
     # -- for transactions ------------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
-from raftmq.client.completion.failures import close_at_end_of_block
+from raftmq.client.completion.failures import close_at_end_of_block, is_interruption
 from raftmq.client.completion.handler_records import HandlerRecords, records_of_caller
 from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.mailbox import Mailbox
@@ -101,6 +101,8 @@ class Producer:
         """The records that wait for `_topic_check`. Later ones must queue behind them, to keep the order."""
         self._open_objects = open_objects
         self._failures = ProducerFailures(topic, open_objects.failure_watchers)
+        self._is_interrupted = False
+        """Whether Ctrl-C or a cancellation hides the error of closing, so that the process must report it at exit."""
         self._open = False
         self._takes_handovers = False
         """Whether other threads may hand records over. Closing ends that first, and then takes those records."""
@@ -332,10 +334,15 @@ class Producer:
                 self._open = False
                 self._buffer_budget.close()
             await self.flush()
+        except asyncio.CancelledError:
+            self._is_interrupted = True
+            raise
         finally:
             self._open_objects.discard(self)
             for _, sender in sorted(self._senders.items()):
                 await sender.stop()
+            if self._is_interrupted:
+                self._open_objects.report_at_exit(self._failures.error)
             await self._producer_id_source.close()
 
     async def __aenter__(self) -> Self:
@@ -354,6 +361,7 @@ class Producer:
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._is_interrupted |= is_interruption(error)
         await close_at_end_of_block(self.close(), error)
 
     # -- inside
@@ -376,11 +384,14 @@ class Producer:
             self._loop_affinity.check()
             self._mailbox.drain()
         if self._topic_check is not None:
-            await asyncio.wait({self._topic_check})
+            await asyncio.wait({self._topic_check})  # its callbacks run in order, so `_on_topic_checked` comes first
 
     def _raise_failure(self) -> None:
         if (error := self._failures.error()) is not None:
             raise error
+
+    def _failed_since(self, since: float) -> RaftmqError | None:
+        return self._failures.error(since)
 
     def _unfinished_error(self) -> RaftmqError | None:
         if unsent := self._buffer_budget.used:
@@ -392,11 +403,10 @@ class Producer:
         is_old = self._loop.time() > self._topic_confirmed_at + TOPIC_AGE_MAX_S
         return is_old and not any(sender.unfinished_batches() for sender in self._senders.values())
 
-    async def _check_topic(self) -> None:
+    def _on_topic_checked(self, _check: object) -> None:
         """Append the held records once the partition count is current, so that a key does not go to the partition that
         it had before the topic changed. If no node answers soon, the old count stands.
         """
-        await self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
         self._topic_confirmed_at = self._loop.time()
         self._topic_check = None
         held, self._held_records = self._held_records, []
@@ -472,7 +482,9 @@ class Producer:
             if not self._open:
                 raise Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED)
             if self._topic_check is None and key is not None and partition is None and self._is_topic_check_due():
-                self._topic_check = asyncio.create_task(self._check_topic(), name="raftmq-topic-check")
+                check = self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
+                self._topic_check = asyncio.create_task(check, name="raftmq-topic-check")
+                self._topic_check.add_done_callback(self._on_topic_checked)
             if self._topic_check is not None:
                 self._held_records.append((record, receiver, owner))
                 return

@@ -86,6 +86,7 @@ class ProducerFailures:
         whole = self._by_cause.get((type(error), error.outcome))
         if whole is None or not whole.stands:
             whole = self._by_cause[type(error), error.outcome] = Failure(self._topic, error)
+        whole.last_at = asyncio.get_running_loop().time()
         for receiver, owner in failed:
             failure = whole if owner is None else owner.failure_in(whole, error)
             failure.add(records_each)
@@ -94,9 +95,9 @@ class ProducerFailures:
             watcher(whole)
         asyncio.get_running_loop().call_soon(self._log_if_standing, whole)  # after those who wait for a receipt
 
-    def error(self) -> RaftmqError | None:
-        """Return the error of a failure that stands, if any does."""
-        return standing_error(list(self._by_cause.values()))
+    def error(self, since: float = -inf) -> RaftmqError | None:
+        """Return the error of a failure that stands, if any does and has grown since that event loop time."""
+        return standing_error(failure for failure in list(self._by_cause.values()) if failure.last_at >= since)
 
     def clear(self) -> list[RaftmqError]:
         failures, self._by_cause = self._by_cause, {}

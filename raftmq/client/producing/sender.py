@@ -198,6 +198,8 @@ class PartitionSender:
         self._fatal_error: RaftmqError | None = None
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        """None after the program has cancelled it, as when it cancels all tasks. The next batch starts it again."""
+        self._is_stopped = False
 
         self._identity: ProducerIdAndEpoch | None = None if settings.idempotent else ProducerIdAndEpoch(0, 0)
         self._stale_identity: ProducerIdAndEpoch | None = None
@@ -282,6 +284,7 @@ class PartitionSender:
         self._fail_permanently(error)
 
     def _cancel_sending(self) -> list[asyncio.Task[None]]:
+        self._is_stopped = True
         self._is_pipelining = False
         self._stop_timers()
         for abandon in list(self._directly_sent_batches.values()):
@@ -299,6 +302,8 @@ class PartitionSender:
         self._must_stop_pipelining = True  # the first batch is sent alone
 
     async def _run(self) -> None:
+        if self._is_pipelining:  # the previous task was cancelled
+            await self._wait_until_pipelining_ends()
         while True:
             if self._open is None and not self._sealed_batches:
                 await self._wait()
@@ -306,7 +311,12 @@ class PartitionSender:
                 await self._pipeline_batches()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            self._must_stop_pipelining = True
+            if task is self._task and not self._is_stopped:
+                self._task = None
+                self._send_ready_batches()
+        elif (error := task.exception()) is not None:
             self._fail_after_crash(error)
 
     def _fail_after_crash(self, error: BaseException) -> None:
@@ -330,6 +340,9 @@ class PartitionSender:
         if isinstance(batch.last_error, OverflowDropped):
             # The topic's overflow policy dropped the batch while it was in flight. A retry would bypass that policy.
             self._fail_oldest_batch(batch, batch.last_error)
+            return False
+        if batch.last_error is not None and batch.outcome is not Outcome.NOT_APPLIED and not self._settings.idempotent:
+            self._fail_oldest_batch(batch, batch.last_error)  # the attempt was cancelled
             return False
 
         async def attempt() -> None:
@@ -463,6 +476,9 @@ class PartitionSender:
         self._is_pipelining = True
         self._must_stop_pipelining = False
         self._send_ready_batches()
+        await self._wait_until_pipelining_ends()
+
+    async def _wait_until_pipelining_ends(self) -> None:
         while not self._must_stop_pipelining or self._send_tasks or self._directly_sent_batches:
             await self._wait()
         self._is_pipelining = False
@@ -483,6 +499,8 @@ class PartitionSender:
         """Send the batches that fit the in-flight window. If the sender is not pipelining, wake its task instead."""
         if self._must_stop_pipelining or not self._is_pipelining:
             self._wake.set()
+            if self._task is None and not self._is_stopped and self.unfinished_batches():
+                self.start()
             return
         while not self._is_sealing and len(self._in_flight_batches) < self._in_flight_limit:
             if self._sealed_batches:
@@ -627,7 +645,7 @@ class PartitionSender:
             self._note_failure(batch, timeout_ms, error)
             raise
         except asyncio.CancelledError:
-            batch.note_send_outcome(Outcome.UNKNOWN)
+            self._note_failure(batch, timeout_ms, Unavailable("the send was cancelled", outcome=Outcome.UNKNOWN))
             raise
         self._on_acknowledged(batch, began, response)
 

@@ -10,7 +10,15 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
-from raftmq.client.completion.handler_records import HandlerRecords, Holder, holder_for, note_verdict, wait_until_stored
+from raftmq.client.completion.handler_records import (
+    HandlerRecords,
+    Holder,
+    holder_for,
+    is_caller_among,
+    note_verdict,
+    wait_until_stored,
+)
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling
 from raftmq.client.queues.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.queues.leases import Lease as Lease
@@ -43,6 +51,7 @@ class MessageOwner(Protocol):
     topic: str
     group: str
     _leases: LeaseRenewer
+    _open_objects: OpenObjects
 
     def _settler(self, partition: int) -> Settler: ...
     def _acknowledge_in_background(self, message: QueueMessage, *, from_thread: bool = False) -> bool: ...
@@ -88,7 +97,8 @@ class QueueMessage:
 
     An acknowledgement first waits for the records that the task or thread has enqueued through the same client since
     it took the message or entered its block. If one has failed and the program has not taken its error, `ack` raises
-    that error, and the message stays leased.
+    that error, and the message stays leased. In a task or thread that was only handed the message, `ack` does the same
+    for all of the client's records to other topics.
 
     Every method raises LeaseExpired if the lease has expired, because another worker may have the message by then. In a
     group with ``late_acks``, `ack` raises it only if another worker does have it. After an error with outcome
@@ -354,6 +364,8 @@ class QueueMessage:
         """Wait until the records of this message are stored, and raise the error of one whose failure stands."""
         if records := self._handler_records():
             await wait_until_stored(records)
+        if not is_caller_among([holder for holder, _ in self._marks]):
+            await self._worker._open_objects.wait_for_relayed_records(self.topic, self.delivery.taken or 0)
 
     def _mark_finished(self) -> None:
         """Mark an acknowledged or dead-lettered message as finished, and make the next message with its key
@@ -482,8 +494,9 @@ class QueueMessage:
         if self.is_settled:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_current_task_cancelling()
+        is_exit = isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit | asyncio.CancelledError)
         with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
-            if isinstance(error, Exception) or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
+            if not is_exit or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
                 return await self.retry(error=_CANCELLED_ELSEWHERE if is_cancelled_elsewhere else error)
             await self.release()
         return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from raftmq.client.net.coordinator import CoordinatorClient
@@ -75,8 +76,9 @@ class TransactionSettings:
 class TransactionManager:
     """Owns the transactional id `name`, and runs one transaction at a time under it."""
 
-    def __init__(self, name: str, router: Router) -> None:
+    def __init__(self, name: str, router: Router, on_begin: Callable[[TransactionManager], Awaitable[None]]) -> None:
         self.name = name
+        self._on_begin = on_begin
         self.is_busy = False
         """Whether a transaction is open."""
         self.producers: dict[str, TransactionProducer] = {}
@@ -98,6 +100,11 @@ class TransactionManager:
         """When the coordinator last returned an identity, by the event loop's clock."""
         self._loss: FencedProducer | None = None
         """The fencing error, once another process has taken over the id."""
+
+    @property
+    def may_be_forgotten(self) -> bool:
+        """Whether a new manager would be as good. A fenced one would take the id back from its new owner."""
+        return not self.is_busy and self._loss is None
 
     # -- for who sends -----------------------------------------------------------------------------------------------
 
@@ -162,6 +169,7 @@ class TransactionManager:
             raise PreconditionFailed(text, field="id")
         self.is_busy = True
         try:
+            await self._on_begin(self)
             if self._is_outcome_in_doubt or (
                 self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S
             ):
