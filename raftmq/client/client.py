@@ -446,7 +446,7 @@ class Client(PublishingClient):
           one transaction at a time, so concurrent transactions need different ids.
         - consumer: a group consumer. The transaction commits the offsets of all records that it has returned since its
           last transaction or `GroupConsumer.commit`. After an abort, it returns them again. From its first transaction
-          on, the consumer commits nothing by itself.
+          on, the consumer commits nothing automatically.
         - timeout_ms: how long the transaction may stay open before the cluster aborts it, from 1 s to the
           cluster's ``timeouts.transaction_timeout_max_ms`` (1 hour by default).
         - compression: the same as for `producer`.

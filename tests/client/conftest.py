@@ -8,7 +8,7 @@ import pytest
 
 import raftmq
 from raftmq.client import Client, RetryPolicy
-from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming import group_member
 from tests.client.fake_group import Fetcher
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, simulated_cluster
@@ -41,4 +41,4 @@ async def client(cluster: Cluster) -> AsyncIterator[Client]:
 @pytest.fixture
 def records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give group consumers a fake fetcher that returns one record per batch."""
-    monkeypatch.setattr(group_consumer, "PartitionFetcher", Fetcher)
+    monkeypatch.setattr(group_member, "PartitionFetcher", Fetcher)

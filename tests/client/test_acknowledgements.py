@@ -191,6 +191,7 @@ class Broker:
     topic = "orders"
 
     def __init__(self) -> None:
+        self._open_objects = OpenObjects()
         self.policy = RetryPolicy(initial_ms=1, max_ms=1)
         self.asked: list[Any] = []
         self._settles = Settler(cast(Router, self), "orders", "billing", 0, 60_000)

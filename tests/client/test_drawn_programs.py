@@ -32,6 +32,8 @@ pytestmark = [
 
 ORDERS = 20
 """Each seed draws programs until this many orders are committed."""
+TWO_BATCHES = 50
+"""The bytes up to which batches are joined, so that no program runs out of orders."""
 
 
 class Bug(Exception):
@@ -104,7 +106,7 @@ class World:
 async def member_program(world: World, client: Any) -> bool:
     rng = world.rng
     options = {"commit": rng.choice(["after", "after", "manual"]), "commit_interval_ms": rng.choice([1, 1_000])}
-    managers = [client.producer("bills"), client.consumer("orders", group="billing", **options)]
+    managers = [client.producer("bills"), client.consumer("orders", group="billing", max_bytes=TWO_BATCHES, **options)]
     is_reversed = world.chance(0.5)
     async with block(managers[is_reversed]), block(managers[not is_reversed]):
         producer, consumer = managers
@@ -131,7 +133,7 @@ async def member_program(world: World, client: Any) -> bool:
 async def transaction_program(world: World, client: Any) -> bool:
     rng = world.rng
     options = {"commit": rng.choice(["after", "manual"]), "commit_interval_ms": rng.choice([1, 1_000])}
-    async with block(client.consumer("orders", group="billing", **options)) as consumer:
+    async with block(client.consumer("orders", group="billing", max_bytes=TWO_BATCHES, **options)) as consumer:
         in_batches = world.chance(0.3)
         iterator = consumer.batches() if in_batches else consumer
 

@@ -86,11 +86,11 @@ def test_blocking_iterator_loses_no_item_when_next_raises_keyboard_interrupt(thr
 def test_blocking_worker_iteration_continues_after_an_error(thread: InterruptedLoopThread) -> None:
     """A caller that mistook the end of the iteration for the end of the queue would leave messages behind."""
     partition = Partition(1)
-    refusals = [InvalidArgument("not now")]
+    rejections = [InvalidArgument("not now")]
 
     async def to_partition(*call: Any, **more: Any) -> Any:
-        if refusals:
-            raise refusals.pop()
+        if rejections:
+            raise rejections.pop()
         return await Partition.to_partition(partition, *call, **more)
 
     partition.to_partition = to_partition

@@ -11,7 +11,7 @@ import pytest
 
 from raftmq.client.blocking import BlockingGroupConsumer
 from raftmq.client.blocking.loop_thread import LoopThread
-from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming import group_member
 from raftmq.client.consuming.commits import CommitMode
 from raftmq.client.types import ConsumedBatch
 from raftmq.common import grpc_status
@@ -182,7 +182,7 @@ async def test_at_most_once_group_consumer_commits_only_the_record_or_batch_that
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A member that leaves cleanly must not skip records that it never delivered."""
-    monkeypatch.setattr(group_consumer, "PartitionFetcher", TwoRecordFetcher)
+    monkeypatch.setattr(group_member, "PartitionFetcher", TwoRecordFetcher)
     ledger = RecordingCoordinator()
     async with consumer(ledger, PartitionListener(), commit="before") as member:
         assert [(await anext(member)).offset for _ in range(3)] == [0, 1, 2]

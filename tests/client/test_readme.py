@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 import raftmq
 from raftmq.client import Client
 from tests.support.client.cluster import Cluster
+from tests.support.client.leases import until
 
 pytestmark = pytest.mark.extended
 
@@ -36,6 +38,14 @@ def run(block: str, known: dict[str, Any]) -> Any:
     return known.pop(name)
 
 
+async def run_until(endless: Coroutine[Any, Any, None], condition: Callable[[], bool]) -> None:
+    running = asyncio.create_task(endless)
+    await until(condition)
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
 @pytest.fixture
 def known() -> dict[str, Any]:
     return {"asyncio": asyncio, "raftmq": raftmq, "__builtins__": __builtins__}
@@ -45,11 +55,14 @@ async def test_client_readme_examples_run(
     cluster: Cluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     blocks = iter(examples("docs/build/python.md", cluster))
-    for topic in ("orders", "lines", "invoices"):
+    for topic in ("orders", "readings", "invoices", "bills"):
         cluster.create(topic, 1)
     await run(next(blocks), known)()
-    await run(next(blocks), known)(client, [b"1", b"2"])
-    assert cluster.topics["lines"][0].values() == [b"1", b"2"]
+    assert cluster.topics["orders"][0].end == 1_000
+    await client.admin.delete_topic("orders")
+    cluster.create("orders", 1)
+    async with client.producer("orders") as producer:
+        await run(next(blocks), known)(producer)
 
     futures: list[asyncio.Future[raftmq.RecordReceipt]] = []
     offer = run(next(blocks), known)
@@ -62,6 +75,9 @@ async def test_client_readme_examples_run(
     assert [await bill(client, b"42"), await bill(client, b"42")] == [True, False]
     async with client.producer("orders") as producer:
         await run(next(blocks), known)(producer, b"order")
+    await run(next(blocks), known)(client, [b"1", b"2"])
+    assert cluster.topics["readings"][0].values() == [b"1", b"2"]
+    await run_until(run(next(blocks), known)(client), lambda: cluster.topics["bills"][0].end == 3)
     capsys.readouterr()
     await run(next(blocks), known)(client)
     assert capsys.readouterr().out.count("\n") == 3
@@ -70,6 +86,9 @@ async def test_client_readme_examples_run(
     async with client.producer("prices") as producer:
         await producer.send(b"4.50", key=b"socks")
     assert await run(next(blocks), known)(client, "socks") == 4.5
+
+    await run_until(run(next(blocks), known)(client), lambda: "packing" in capsys.readouterr().out)
+    capsys.readouterr()
 
     await run(next(blocks), known)(client, b"7")
     assert capsys.readouterr().out == "orders 3\n"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming import group_member
 from raftmq.client.consuming.membership import Partition
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, Unavailable, UnknownTopic
 from raftmq.v1 import groups_pb2
@@ -71,7 +71,7 @@ async def test_start_offset_is_committed_before_the_first_record_is_delivered(mo
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}
 
-    monkeypatch.setattr(group_consumer, "starting_offsets", begin)
+    monkeypatch.setattr(group_member, "starting_offsets", begin)
     coordinator = NoOffsetsCoordinator()
     async with consumer(coordinator, PartitionListener()) as member:
         assert (await anext(member)).offset == 5
@@ -93,7 +93,7 @@ async def test_group_member_expelled_while_looking_up_its_start_offset_repeats_t
             await coordinator.is_joined.wait()
         return {KEY: start}
 
-    monkeypatch.setattr(group_consumer, "starting_offsets", begin)
+    monkeypatch.setattr(group_member, "starting_offsets", begin)
     async with member:
         assert (await anext(member)).offset == 7
     assert coordinator.all_committed == [7]
@@ -122,7 +122,7 @@ async def test_group_consumer_prefers_a_concurrently_committed_offset_to_its_aut
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}
 
-    monkeypatch.setattr(group_consumer, "starting_offsets", begin)
+    monkeypatch.setattr(group_member, "starting_offsets", begin)
     async with consumer(LateCommitCoordinator(), PartitionListener()) as member:
         assert (await anext(member)).offset == 7
 
@@ -136,7 +136,7 @@ async def test_topic_deleted_during_assignment_does_not_stop_the_consumer(monkey
             raise answer
         return answer
 
-    monkeypatch.setattr(group_consumer, "starting_offsets", begin)
+    monkeypatch.setattr(group_member, "starting_offsets", begin)
     async with consumer(NoOffsetsCoordinator(), PartitionListener()) as member:
         assert (await anext(member)).offset == 3
 
@@ -193,7 +193,7 @@ class RevokingCoordinator(Coordinator):
 
 
 async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_consumer, "RETRY_S", 0)
+    monkeypatch.setattr(group_member, "RETRY_S", 0)
     coordinator = RevokingCoordinator()
     listener = PartitionListener()
     member = consumer(coordinator, PartitionListener(), commit="after")
@@ -235,7 +235,7 @@ class ReassigningCoordinator(RevokingCoordinator):
 
 
 async def test_partition_reassigned_during_revocation_is_still_consumed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_consumer, "RETRY_S", 0)
+    monkeypatch.setattr(group_member, "RETRY_S", 0)
     coordinator = ReassigningCoordinator()
     member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, commit_interval_ms=HOUR_MS)

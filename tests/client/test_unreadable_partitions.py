@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client.completion.open_objects import OpenObjects
-from raftmq.client.consuming import group_consumer
+from raftmq.client.consuming import group_member
 from raftmq.client.consuming.commits import GroupSettings, OwnedPartition, starting_offsets
 from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.consuming.group_consumer import GroupConsumer
@@ -65,7 +65,7 @@ class FailingFetcher(Fetcher):
 @pytest.fixture
 def both(monkeypatch: pytest.MonkeyPatch) -> GroupConsumer:
     fetcher = type("Fresh", (FailingFetcher,), {})
-    monkeypatch.setattr(group_consumer, "PartitionFetcher", fetcher)
+    monkeypatch.setattr(group_member, "PartitionFetcher", fetcher)
     member = consumer(TwoPartitionCoordinator(), PartitionListener())
     member._fetch_settings = cast(FetchSettings, type("Settings", (), {"unavailable_timeout_ms": 120_000}))
     return member

@@ -1,8 +1,8 @@
 """Tracks the records that a group member has returned since its last transaction.
 
 The next transaction covers all of them, also those that were returned before its block began. They count as processed
-if it commits, and are redelivered otherwise. So from its first transaction on, a member commits nothing by itself, and
-takes back what it has committed until then.
+if it commits, and are redelivered otherwise. So from its first transaction on, a member commits nothing automatically,
+and takes back what it has committed until then.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ class Unwatched:
 
 
 class ProducerFailures:
-    """The failures of one producer. `watchers` are told of each."""
+    """The failures of one producer. Each is reported to `watchers`."""
 
     def __init__(self, topic: str, watchers: Iterable[Callable[[Failure], None]]) -> None:
         self._topic = topic

@@ -1,6 +1,6 @@
 """Sends the publishes that wait together in one PublishMany call, and a lone publish as an ordinary call.
 
-This is one attempt of each request. Every caller retries by itself, perhaps in another group, which is safe because
+This is one attempt of each request. Every caller retries separately, perhaps in another group, which is safe because
 each request has a message id.
 """
 

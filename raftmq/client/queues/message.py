@@ -456,7 +456,7 @@ class QueueMessage:
     @property
     def _needs_ack(self) -> bool:
         """Whether the message still needs an acknowledgement: it is neither acknowledged nor rejected, and not part of
-        a transaction, and no acknowledgement is under way in the background.
+        a transaction, and no acknowledgement is in progress in the background.
         """
         return not (self.is_settled or self._is_in_transaction or self._is_handled)
 

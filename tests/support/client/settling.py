@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
+from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.net.router import ClusterClock, Router
 from raftmq.client.queues.acknowledgements import Settler
 from raftmq.client.queues.leases import LeasedDelivery
@@ -37,6 +38,7 @@ class Holder:
 
     def __init__(self, *answers: Any) -> None:
         self.free = 0
+        self._open_objects = OpenObjects()
         self._settles = Settler(cast(Router, ScriptedRouter(*answers)), "orders", "billing", 0, 60_000)
 
     def _settler(self, _partition: int) -> Settler:
