@@ -180,3 +180,12 @@ async def test_worker_that_slows_down_releases_what_it_cannot_handle_soon(clock:
             async with await anext(worker):
                 clock.advance(0.5)  # never so long that it counts as idle
         await until(lambda: len(partition.given_back) > 400)
+
+
+async def test_get_without_a_wait_returns_a_ready_message_although_the_loop_needs_a_turn(clock: LoopClock) -> None:
+    async with FailureRecordingPartition(1).worker() as worker:
+        await worker.polled(60_000)
+        clock.advance(0.1)
+        message = await worker.get(0)
+        assert message is not None
+        await message.ack()

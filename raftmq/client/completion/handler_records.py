@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from typing import NamedTuple
 
 from raftmq.client.completion.failures import Failure, standing_error
 from raftmq.errors import RaftmqError
@@ -24,17 +25,14 @@ from raftmq.errors import RaftmqError
 class HandlerRecords:
     """The records that one task has enqueued between taking or finishing two messages."""
 
-    __slots__ = ("_waiters", "failures", "is_used", "later", "pending", "will_be_repeated")
-
-    def __init__(self) -> None:
-        self.is_used = False
-        self.later: HandlerRecords | None = None
-        self.pending = 0
-        """The number of records that are neither stored nor failed. Only the event loop changes it."""
-        self.failures: tuple[Failure, ...] = ()
-        self.will_be_repeated = False
-        """Whether a message of these records was returned to its queue, so that its next handler sends them again."""
-        self._waiters: tuple[Callable[[], object], ...] = ()
+    is_used = False
+    later: HandlerRecords | None = None
+    pending = 0
+    """The number of records that are neither stored nor failed. Only the event loop changes it."""
+    failures: tuple[Failure, ...] = ()
+    will_be_repeated = False
+    """Whether a message of these records was returned to its queue, so that its next handler sends them again."""
+    _waiters: tuple[Callable[[], object], ...] = ()
 
     def note_finished(self, records: int) -> None:
         self.pending -= records
@@ -54,21 +52,18 @@ class HandlerRecords:
         return failure
 
 
-class Holder:
+class Holder(NamedTuple):
     """A task or thread that holds messages."""
 
-    __slots__ = ("_current", "identity")
-
-    def __init__(self, identity: int) -> None:
-        self.identity = identity
-        self._current: dict[int, HandlerRecords] = {}
-        """Where new records go, by the id of the event loop that sends them."""
+    identity: int
+    current: dict[int, HandlerRecords]
+    """Where new records go, by the id of the event loop that sends them."""
 
     def mark(self, loop_id: int) -> HandlerRecords:
         """Return the beginning of the records that are enqueued from now on."""
-        current = self._current.get(loop_id)
+        current = self.current.get(loop_id)
         if current is None or current.is_used:
-            following = self._current[loop_id] = HandlerRecords()
+            following = self.current[loop_id] = HandlerRecords()
             if current is not None:
                 current.later = following
             return following
@@ -92,20 +87,28 @@ def holder_for(identity: int) -> Holder:
     """Return the holder of the calling task or thread, which has this `identity`."""
     holder = _holder.get()
     if holder is None or holder.identity != identity:
-        holder = Holder(identity)
+        holder = Holder(identity, {})
         _holder.set(holder)
     return holder
 
 
+def hold_first_message(identity: int, loop_id: int) -> tuple[Holder, HandlerRecords]:
+    """Make a new task a holder. Return that, and the beginning of its records."""
+    mark = HandlerRecords()
+    _holder.set(holder := Holder(identity, {loop_id: mark}))
+    return holder, mark
+
+
 def is_caller_among(holders: Sequence[Holder]) -> bool:
     """Return whether the records that the caller enqueues belong to one of `holders`."""
-    return _holder.get() in holders
+    caller = _holder.get()
+    return any(holder is caller for holder in holders)
 
 
 def records_of_caller(loop_id: int) -> HandlerRecords | None:
     """Return where a record belongs that the caller enqueues now, or None if it has never held a message."""
     holder = _holder.get()
-    records = None if holder is None else holder._current.get(loop_id)
+    records = None if holder is None else holder.current.get(loop_id)
     if records is not None:
         records.is_used = True
     return records

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import filterfalse, groupby
 from operator import attrgetter
 
 from raftmq.client.completion.handler_records import when_finished
@@ -24,6 +24,8 @@ from raftmq.errors import InternalError, RaftmqError
 
 _log = logging.getLogger("raftmq.queue")
 _delivery_of = attrgetter("delivery")
+_key_run_of = attrgetter("_key_run")
+_partition_of = attrgetter("partition")
 
 
 class BackgroundAcks:
@@ -37,7 +39,7 @@ class BackgroundAcks:
         self._behind_records: dict[QueueMessage, None] = {}
         self._retries: set[asyncio.Task[bool]] = set()
         self._unfinished = 0
-        """The number of messages that are due, wait for records or a retry, or are being acknowledged."""
+        """The number of messages that wait for records or a retry, or are being acknowledged."""
         self._all_finished = asyncio.Event()
         self._report = self._on_acknowledged
         """Always the same object, so that the acknowledgements of several calls can share a batch."""
@@ -46,13 +48,15 @@ class BackgroundAcks:
 
     def add(self, message: QueueMessage) -> None:
         """Acknowledge a message that was handled without an error, unless it needs no acknowledgement."""
-        if not message._needs_ack:
+        if message.is_settled or message._is_in_transaction or message._is_handled:
             return
-        self._unfinished += 1
         message._is_handled = message.delivery.is_kept_alive = True
         if message._records:
+            self._unfinished += 1
             self._behind_records[message] = None
             when_finished(message._records, partial(self._on_records_finished, message))
+        elif self._due:
+            self._due.append(message)
         else:
             self._schedule(message)
 
@@ -76,7 +80,7 @@ class BackgroundAcks:
             raise error
 
     async def _wait_until_finished(self) -> None:
-        while self._unfinished:
+        while self._unfinished or self._due:
             self._all_finished.clear()
             await self._all_finished.wait()
 
@@ -85,7 +89,9 @@ class BackgroundAcks:
             return  # the worker has stopped waiting
         del self._behind_records[message]
         if error is None:
+            message._records = ()
             self._schedule(message)
+            self._note_finished(1)
             return
         _log.warning("%r is retried, because a record of its handler has failed: %r", message, error)
         self._note_failure(error)
@@ -105,20 +111,17 @@ class BackgroundAcks:
     def _send_due(self) -> None:
         due, self._due = self._due, []
         self._buffer.leases.free_capacity(map(_delivery_of, due))
-        by_partition: dict[int, list[QueueMessage]] = defaultdict(list)
-        for message in due:
-            if message._key_run is None:
-                by_partition[message.partition].append(message)
-            else:
-                message._key_run.acknowledge(message, _SingleAckCallback(partial(self._report, [message])))
-        for partition, batch in by_partition.items():
-            self._buffer.settler(partition).ack_in_background(batch, self._report)
+        self._unfinished += len(due)
+        unordered = sorted(filterfalse(_key_run_of, due), key=_partition_of)
+        for message in list(filter(_key_run_of, due)):
+            _key_run_of(message).acknowledge(message, _SingleAckCallback(partial(self._report, [message])))
+        for partition, batch in groupby(unordered, _partition_of):
+            self._buffer.settler(partition).ack_in_background(list(batch), self._report)
 
     def _on_acknowledged(self, messages: Sequence[QueueMessage], results: Results) -> None:
         # This is `QueueMessage.settled` for a whole batch, whose messages have left their key runs.
         for message in messages:
             message.is_settled = True
-            message._records = ()
         self._buffer.leases.forget(*map(_delivery_of, messages))
         for position, result in results.items():
             if isinstance(result, BaseException):

@@ -23,12 +23,13 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
 from raftmq.client.callbacks import is_async
+from raftmq.client.completion.handler_records import hold_first_message
 from raftmq.client.net.event_loop import is_current_task_cancelling
 from raftmq.client.queues.background_acks import BackgroundAcks
 from raftmq.client.queues.handler_threads import HandlerThreads
 from raftmq.client.queues.leases import Lease
 from raftmq.client.queues.message import QueueMessage
-from raftmq.client.queues.prefetch_buffer import PrefetchBuffer
+from raftmq.client.queues.prefetch_buffer import YIELD_S, PrefetchBuffer
 from raftmq.client.queues.stop_limit import ShutdownTimeout
 from raftmq.errors import InvalidArgument
 
@@ -67,6 +68,7 @@ class HandlerLoop:
         self._limit_ms = limit_ms
         self._stop = stop
         self._loop = buffer.loop
+        self._loop_id = id(buffer.loop)
         self._context = copy_context()
         self._threads = None if is_async(handle) else HandlerThreads(buffer.mailbox, self._work_on_thread)
         self._concurrency = self._free_slots = concurrency
@@ -127,13 +129,25 @@ class HandlerLoop:
                     self._free_slots -= 1
                     self._threads.start()
                 await buffer.wait_for_change(self._free_slots)
-            elif buffer.is_yield_due(now := self._loop.time()):
+            elif buffer.is_yield_due():
                 await asyncio.sleep(0)
-            elif (message := buffer.take(now)) is not None:
-                buffer.refill_soon(self._loop.call_soon)
-                self._free_slots -= 1
-                self._start_task(self._process(message, self._handle))
+            else:
+                self._start_tasks()
         self._raise_exit()
+
+    def _start_tasks(self) -> None:
+        """Start a handler for each ready message that has a slot, until the event loop needs a turn."""
+        take, time, is_stopped = self._buffer.take, self._loop.time, self._stop.is_set
+        now = time()
+        yield_at = now + YIELD_S
+        while message := take(now):
+            self._free_slots -= 1
+            task = asyncio.Task(self._process(message, self._handle), loop=self._loop, eager_start=True)
+            if not task.done():
+                self._track(task)
+            if not self._free_slots or self._is_ending or is_stopped() or (now := time()) > yield_at:
+                break
+        self._buffer.refill_soon(self._loop.call_soon)
 
     async def _wait_for_handlers(self) -> None:
         """Wait until all handlers have ended, and the messages of those that failed are returned."""
@@ -151,10 +165,11 @@ class HandlerLoop:
             raise error
 
     def _start_task(self, work: Coroutine[Any, Any, None], context: Context | None = None) -> None:
-        task = asyncio.Task(work, loop=self._loop, context=context, eager_start=True)
-        if not task.done():
-            self._tasks[task] = None
-            task.add_done_callback(self._tasks.pop)
+        self._track(asyncio.Task(work, loop=self._loop, context=context, eager_start=True))
+
+    def _track(self, task: asyncio.Task[None]) -> None:
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     def _free_slot(self) -> None:
         self._free_slots += 1
@@ -163,21 +178,24 @@ class HandlerLoop:
     # -- in a task
 
     async def _process(self, message: QueueMessage, handle: Callable[[QueueMessage], Awaitable[object]]) -> None:
-        task = self._running[message] = asyncio.current_task()
+        self._running[message] = task = asyncio.current_task()
         message.delivery.is_kept_alive = True
-        message._hold(id(task))
-        error: BaseException | None
+        message._marks = (hold_first_message(id(task), self._loop_id),)
+        error: BaseException | None = None
         try:
             await handle(message)
-            error = await message._find_settle_error() if message._has_pending_settlement else None
+            if message._requested_settlement or message._settle_error:
+                error = await message._find_settle_error()
         except GeneratorExit:
             raise
         except BaseException as raised:  # noqa: BLE001  `_return_to_queue` has it raised again, or logs it
             error = raised
         del self._running[message]
         message._stop_holding()
-        self._buffer.demand.note_request(self._loop.time())
-        self._free_slot()
+        self._free_slots += 1
+        buffer = self._buffer
+        buffer.changed.set()
+        buffer.demand.note_request(self._loop.time())
         if message in self._overdue:
             self._overdue.discard(message)
             error = error and self._time_limit_error()

@@ -49,6 +49,8 @@ class Lease:
     ends_by: float = math.inf
     """When the lease must have ended unless it is extended, or the partition has had no leader."""
     received_at: float = 0.0
+    message_bytes: int = 0
+    """The mean size of its messages."""
 
     @property
     def left_ms(self) -> int:
@@ -62,7 +64,7 @@ class Lease:
         return self.since + self.length_ms / 3_000
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class LeasedDelivery:
     """Tracks one leased message for the worker, even after the application has dropped its `QueueMessage` object."""
 
@@ -71,19 +73,15 @@ class LeasedDelivery:
     offset: int
     token: bytes
     lease: Lease
-    size: int = 0
-    """The bytes of the message's key, value and headers."""
-    taken: float | None = None
+    taken: float | None = field(default=None, init=False)
     """When the application received the message, or None while it is only prefetched."""
-    abandoned: float | None = None
+    abandoned: float | None = field(default=None, init=False)
     """When the application dropped the message without settling it."""
-    uses_capacity: bool = True
-    """Whether the message counts against the prefetch limit, because the application has not finished it."""
-    is_kept_alive: bool = False
+    is_kept_alive: bool = field(default=False, init=False)
     """Whether the lease is extended despite the worker's ``lease_ms``, because the worker itself ends the message."""
-    extended_to: float = 0.0
+    extended_to: float = field(default=0.0, init=False)
     """The time up to which the application has extended the lease."""
-    is_logged: bool = False
+    is_logged: bool = field(default=False, init=False)
     """Whether the warning about slow processing has been logged."""
 
     def __str__(self) -> str:
@@ -104,8 +102,10 @@ class LeaseRenewer:
         self._lease_ms = lease_ms
         self._held_deliveries: dict[LeasedDelivery, None] = {}
         """The held messages in order of arrival, so that simulated runs are repeatable."""
+        self._using_capacity: dict[LeasedDelivery, int] = {}
+        """The messages that count against the prefetch limit, because they are not finished, with their sizes."""
         self.held_bytes = 0
-        """The size of the messages that count against the prefetch limit."""
+        """The sum of those sizes."""
         self._abandoned: dict[LeasedDelivery, None] = {}
         """Messages that are not released yet, in the order in which they were abandoned."""
         self._loop = asyncio.get_running_loop()
@@ -137,7 +137,8 @@ class LeaseRenewer:
     def start_renewing(self, deliveries: Sequence[LeasedDelivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
         self._held_deliveries.update(dict.fromkeys(deliveries))
-        self.held_bytes += sum([delivery.size for delivery in deliveries])
+        self._using_capacity.update(dict.fromkeys(deliveries, lease.message_bytes))
+        self.held_bytes += len(deliveries) * lease.message_bytes
         lease.ends_by = self._loop.time() + lease.length_ms / 1000
         self._set_timer(lease.renew_at)
 
@@ -152,15 +153,10 @@ class LeaseRenewer:
         """Stop counting these messages against the prefetch limit. Their leases are extended until they are
         acknowledged or rejected.
         """
-        held = self._held_deliveries
-        count = 0
-        for delivery in deliveries:
-            if delivery.uses_capacity and delivery in held:
-                delivery.uses_capacity = False
-                count += 1
-                self.held_bytes -= delivery.size
-        if count:
-            self._on_capacity_freed(count)
+        freed = self._using_capacity.keys() & deliveries
+        self.held_bytes -= sum(map(self._using_capacity.pop, freed))
+        if freed:
+            self._on_capacity_freed(len(freed))
 
     def forget(self, *deliveries: LeasedDelivery) -> None:
         """Stop tracking these messages and extending their leases, because they are acknowledged, rejected or handed to

@@ -105,46 +105,48 @@ class QueueMessage:
     NOT_APPLIED, such as InvalidArgument, this worker still holds the message and can settle it again.
     """
 
-    __slots__ = (
-        "_is_handled",
-        "_is_in_transaction",
-        "_key_run",
-        "_marks",
-        "_processing_context",
-        "_records",
-        "_requested_settlement",
-        "_settle_error",
-        "_worker",
-        "append_time_ms",
-        "attempt",
-        "delivery",
-        "failures",
-        "first_delivery_time_ms",
-        "headers",
-        "is_settled",
-        "key",
-        "offset",
-        "partition",
-        "timestamp_ms",
-        "token",
-        "topic",
-        "value",
-    )
+    key: bytes | None = None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes], ...] = ()
+    timestamp_ms: int | None = None
+    """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
+    is_settled: bool = False
+    """Whether the application has settled the message, or handed it to another process."""
+    _key_run: KeyOrder | None = None
+    """The messages with the same key that were leased with this one. It is set while this is the key's current message.
+    """
+    _requested_settlement: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
+    """The settlement that the application has called but not yet awaited."""
+    _settle_error: RaftmqError | None = None
+    """The error that rejected the last settlement."""
+    _is_handled = False
+    """Whether the worker acknowledges the message in the background."""
+    _is_in_transaction = False
+    """Whether an open transaction will acknowledge the message."""
+    _processing_context: contextlib.AbstractContextManager[object] | None = None
+    """The ``async with`` block that the application is in."""
+    _marks: tuple[tuple[Holder, HandlerRecords], ...] = ()
+    """The tasks and threads that hold the message, each with the beginning of its records since then."""
+    _records: tuple[HandlerRecords, ...] = ()
+    """The records of those that no longer hold it."""
 
     def __init__(self, worker: MessageOwner, wire: queue_pb2.QueueMessage, lease: Lease) -> None:
-        record = wire.record
+        self._worker = worker
         self.topic = worker.topic
         self.partition = wire.partition
         self.offset = wire.offset
         self.token = wire.token
         """Identifies the lease. Any process can pass it to `Queues.settle` until the lease expires."""
-        self.key: bytes | None = record.key or (b"" if record.HasField("key") else None)
-        self.value: bytes | None = record.value or (b"" if record.HasField("value") else None)
-        self.headers = (
-            tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
-        )
-        self.timestamp_ms = record.timestamp_ms or None
-        """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
+        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
+        """The worker's internal state for the message."""
+        record = wire.record
+        self.value = record.value or (b"" if record.HasField("value") else None)
+        if record.HasField("key"):
+            self.key = record.key
+        if record.headers:
+            self.headers = tuple([(header.name, header.value) for header in record.headers[:]])
+        if record.timestamp_ms:
+            self.timestamp_ms = record.timestamp_ms
         self.append_time_ms = wire.append_time_ms
         self.first_delivery_time_ms = wire.first_delivery_time_ms or None
         """The first delivery time in milliseconds since the Unix epoch, or None if the cluster was too old to record
@@ -153,39 +155,13 @@ class QueueMessage:
         """The number of this delivery, starting at 1."""
         self.failures = wire.failures
         """The number of deliveries that have failed."""
-        self._worker = worker
-        self._key_run: KeyOrder | None = None
-        """The messages with the same key that were leased with this one. It is set while this is the key's current
-        message.
-        """
-        self._requested_settlement: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
-        """The settlement that the application has called but not yet awaited."""
-        self._settle_error: RaftmqError | None = None
-        """The error that rejected the last settlement."""
-        self._is_handled = False
-        """Whether the worker acknowledges the message in the background."""
-        self._is_in_transaction = False
-        """Whether an open transaction will acknowledge the message."""
-        self._processing_context: contextlib.AbstractContextManager[object] | None = None
-        """The ``async with`` block that the application is in."""
-        self._marks: tuple[tuple[Holder, HandlerRecords], ...] = ()
-        """The tasks and threads that hold the message, each with the beginning of its records since then."""
-        self._records: tuple[HandlerRecords, ...] = ()
-        """The records of those that no longer hold it."""
-        size = len(self.value or b"") + len(self.key or b"")
-        for _, content in self.headers:
-            size += len(content)
-        self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease, size)
-        """The worker's internal state for the message."""
-        self.is_settled = False
-        """Whether the application has settled the message, or handed it to another process."""
 
     def __repr__(self) -> str:
         return f"<QueueMessage {self.delivery} attempt {self.attempt}>"
 
     def __del__(self) -> None:
         """Notify the worker if the message is garbage-collected without being acknowledged or rejected."""
-        if not getattr(self, "is_settled", True):
+        if not self.is_settled:
             self._worker._on_message_abandoned(self.delivery)
 
     @property
@@ -350,7 +326,9 @@ class QueueMessage:
 
     def _stop_holding(self) -> None:
         """Count no more records as this message's, because its block or handler has ended."""
-        self._records = self._handler_records()
+        for holder, mark in self._marks:
+            if mark.is_used:
+                self._records += holder.since(mark, id(self.delivery.lease.loop))
         self._marks = ()
 
     def _handler_records(self) -> tuple[HandlerRecords, ...]:

@@ -61,23 +61,19 @@ class PrefetchBuffer:
         valid if it was extended for another message, or by the broker's clock.
         """
         ready = self.ready
-        stale: list[QueueMessage] = []
-        found = None
         while ready and not self.is_closing:
             message = ready[0]
             del ready[0]  # atomic with the check above: see ``mailbox``
-            lease = message.delivery.lease
+            delivery = message.delivery
+            lease = delivery.lease
             if (now - lease.since) * 1000 + 1 < lease.length_ms and not (
                 message._key_run and message._key_run.is_broken
             ):
-                message.delivery.taken = now
+                delivery.taken = now
                 self.demand.note_delivered(now)
-                found = message
-                break
-            stale.append(message)
-        if stale:
-            self.mailbox.post(self.release, stale)
-        return found
+                return message
+            self.mailbox.post(self.release, [message])
+        return None
 
     def refill_soon(self, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Have the event loop replace the messages that were taken. `schedule` gets a call to it from this thread."""
@@ -85,9 +81,9 @@ class PrefetchBuffer:
             self._is_refill_scheduled = True
             schedule(self._refill)
 
-    def is_yield_due(self, now: float) -> bool:
+    def is_yield_due(self) -> bool:
         """Return whether a caller in the event loop must let it run before it takes another message."""
-        if now < self._yield_at:
+        if not self.ready or (now := self.loop.time()) < self._yield_at:
             return False
         self._yield_at = now + YIELD_S
         return True

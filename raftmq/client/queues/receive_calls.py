@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import repeat
 from os import getpid
 from socket import gethostname
 
@@ -135,4 +136,5 @@ class ReceiveCalls:
         self.is_rate_limited = response.is_rate_limited
         self.has_received = self.has_received or bool(response.messages)
         lease = Lease(response.lease.ToMilliseconds(), leased, is_suspect=response.is_suspect, received_at=loop.time())
-        return [QueueMessage(self._worker, wire, lease) for wire in response.messages[:]]
+        lease.message_bytes = response.ByteSize() // max(1, len(response.messages))
+        return list(map(QueueMessage, repeat(self._worker), response.messages[:], repeat(lease)))

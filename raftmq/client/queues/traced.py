@@ -19,9 +19,9 @@ from raftmq.client.tracing import (
 class TracedWorker(QueueWorker):
     """A worker that traces receiving and processing. Retried messages and dead letters stay in their original trace."""
 
-    async def __anext__(self) -> QueueMessage:
+    async def _next_message(self) -> QueueMessage:
         began_ns = time_ns()
-        message = await super().__anext__()
+        message = await super()._next_message()
         require_tracing().received([message], self.group, began_ns)
         return message
 

@@ -94,12 +94,15 @@ class QueueWorker:
     async def __anext__(self) -> QueueMessage:
         """Return the next message, waiting for as long as it takes."""
         self._loop_affinity.check()
+        if self._buffer.is_yield_due():
+            await asyncio.sleep(0)
+        return await self._next_message()
+
+    async def _next_message(self) -> QueueMessage:
+        """Return the next message, and suspend only if none is ready."""
         buffer = self._buffer
         now = buffer.loop.time()
         buffer.demand.note_request(now)
-        if buffer.ready and buffer.is_yield_due(now):
-            await asyncio.sleep(0)
-            now = buffer.loop.time()
         while (message := buffer.take(now)) is None:
             if not await buffer.wait_for_message():
                 raise StopAsyncIteration
@@ -125,10 +128,13 @@ class QueueWorker:
 
     async def get(self, timeout_ms: int) -> QueueMessage | None:
         """Return the next message, or None if none arrives within `timeout_ms`."""
+        self._loop_affinity.check()
+        if self._buffer.is_yield_due():
+            await asyncio.sleep(0)  # outside the timeout, which must not hide a message that is ready
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                return await anext(self, None)
-        except TimeoutError:
+                return await self._next_message()
+        except TimeoutError, StopAsyncIteration:
             return None
 
     async def polled(self, timeout_ms: int) -> None:

@@ -19,7 +19,7 @@ from tests.support.steps import describe, total_steps, tracing
 pytestmark = pytest.mark.extended
 
 STEPS_MAX = 820
-"""This is about 10 % above the present count for a message, including its share of the poll."""
+"""This is just above the present count for a message, including its share of the poll."""
 MESSAGES = 1_000
 PREFETCH = 100
 

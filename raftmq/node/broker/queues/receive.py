@@ -267,7 +267,9 @@ class ReceiveMethod:
         pack = partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
             message = add()
-            message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
+            message.partition = partition
+            message.offset = offset
+            message.token = pack(lease, offset, secret)
             message.attempt = attempt
             message.failures = failures
             message.append_time_ms = wall_ms
