@@ -81,6 +81,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("AckAndPublish", "records", {"records": [types_pb2.Record()] * 10_001}),
     ("AckAndPublish", "acks", {"acks": types_pb2.ACKS_NONE}),
     ("AckAndPublish", "timeout", {"timeout": BACKWARDS}),
+    ("AckAndPublish", "delays_ms", {"delays_ms": [1, 2]}),
     ("Release", "tokens", {"tokens": []}),
     ("Retry", "tokens[0]", {"tokens": [b"\x02" + TOKEN[1:]]}),
     ("Retry", "delay", {"delay": BACKWARDS}),

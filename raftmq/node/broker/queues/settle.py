@@ -303,7 +303,6 @@ def _build_publish_batch(
     if cluster_version >= WHOLE_WINDOWS:  # before, the next leader may run a release that would not find the id
         message_id = generated_id(message_id)
     batch = make_batch(request.records, message_id=message_id)
-    check_delays(request.delays_ms, request.records)
     checked = check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")
     return with_delays(checked, request.delays_ms, cluster_version)
 
@@ -349,6 +348,7 @@ def _check_publish(request: queue_pb2.AckAndPublishRequest) -> None:
         raise InvalidArgument(
             f"a request must have 1 to {PLAIN_RECORDS_MAX} records, but has {len(request.records)}", field="records"
         )
+    check_delays(request.delays_ms, request.records)
     if acks_of(request) not in (Acks.ALL, Acks.QUORUM):
         raise InvalidArgument(
             "acks must be ALL or QUORUM, because an acknowledgement counts only once it is committed", field="acks"
