@@ -20,7 +20,7 @@ from raftmq.client import Client
 from raftmq.client.admin.queues import QueueGroupDescription
 from raftmq.client.queues.message import QueueMessage
 from raftmq.core.partition.queues.settings import QueueSettings
-from raftmq.errors import RaftmqError
+from raftmq.errors import LeaseExpired, RaftmqError
 
 _log = logging.getLogger("raftmq.queue")
 
@@ -94,6 +94,10 @@ class Pusher:
 
         When cancelled, finish the requests in flight first, because the endpoint would otherwise get them twice.
         """
+        with suppress(LeaseExpired):  # closing raises it for an old acknowledgement, whose message was delivered again
+            await self._run_worker(concurrency)
+
+    async def _run_worker(self, concurrency: int) -> None:
         async with self.client.queue(self.topic, self.group, prefetch=concurrency, create_group=False) as worker:
             running = asyncio.create_task(worker.run(self._deliver, concurrency=concurrency, stop=self._stop))
             try:
