@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 
 from raftmq.cli.commands.bench.connection import connect
 from raftmq.cli.commands.bench.load_processes import ControlChannel
@@ -277,9 +279,10 @@ class ConsumeLoad:
 async def _read(consumer: Consumer, consumed: ConsumeResults) -> None:
     async for batch in consumer.batches():
         now = time.monotonic()
-        (stamp,) = STAMP.unpack_from(batch.records[0].value or b"")
         consumed.records += len(batch.records)
-        consumed.samples.append(Sample(batch.partition, now, now - stamp / 1e9, len(batch.records)))
+        for _, (first, *others) in groupby(batch.records, attrgetter("append_time_ms")):  # batches may be joined
+            (stamp,) = STAMP.unpack_from(first.value or b"")
+            consumed.samples.append(Sample(batch.partition, now, now - stamp / 1e9, 1 + len(others)))
 
 
 async def _read_until_signalled(

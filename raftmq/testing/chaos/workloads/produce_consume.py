@@ -18,7 +18,7 @@ from functools import partial
 import grpc
 import grpc.aio
 
-from raftmq.client import Acks, BatchReceipt, Client, ConsumedBatch, NewRecord, Producer, RecordReceipt
+from raftmq.client import Acks, BatchReceipt, Client, ConsumedBatch, ConsumedRecord, NewRecord, Producer, RecordReceipt
 from raftmq.common import grpc_status
 from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import make_batch
@@ -174,28 +174,28 @@ async def consume(load: LoadContext, name: str) -> None:
 
 
 def record(load: LoadContext, f: str, batch: ConsumedBatch, **fields: object) -> None:
-    """Record a batch that was read, with one line per run of consecutive offsets."""
+    """Record a batch that was read, with one line per run of consecutive offsets that share a leader epoch."""
     load.recorder.counts[f"{f} ok"] += len(batch.records)
     stretch: list[int] = []
-    first = batch.records[0].offset
+    first = batch.records[0]
     for record in batch.records:
-        if record.offset != first + len(stretch):
+        if record.offset != first.offset + len(stretch) or record.leader_epoch != first.leader_epoch:
             _record_consumed_batch(load, f, batch, first, stretch, fields)
-            first = record.offset
+            first = record
             stretch = []
         stretch.append(decode(record.value))
     _record_consumed_batch(load, f, batch, first, stretch, fields)
 
 
 def _record_consumed_batch(
-    load: LoadContext, f: str, batch: ConsumedBatch, offset: int, values: list[int], fields: dict[str, object]
+    load: LoadContext, f: str, batch: ConsumedBatch, first: ConsumedRecord, values: list[int], fields: dict[str, object]
 ) -> None:
     load.recorder.write(
         f,
         **fields,
         partition=load.partition_name(batch.partition),
-        offset=offset,
-        epoch=batch.records[0].leader_epoch,
+        offset=first.offset,
+        epoch=first.leader_epoch,
         values=values,
     )
 
