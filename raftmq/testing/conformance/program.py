@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 import sys
+from contextlib import suppress
 from functools import partial
 
 import raftmq
@@ -45,8 +46,9 @@ async def work(client: raftmq.Client, stop: asyncio.Event) -> None:
             raise RuntimeError("the first attempt fails")
         await handle(message.value)
 
-    async with client.queue("orders", "workers") as worker:
-        await worker.run(handle_message, concurrency=8, stop=stop)
+    with suppress(raftmq.errors.LeaseExpired):  # a fault made an acknowledgement late, so its message was redelivered
+        async with client.queue("orders", "workers") as worker:
+            await worker.run(handle_message, concurrency=8, stop=stop)
     print("done")
 
 

@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 import raftmq
@@ -64,8 +65,9 @@ async def work(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[str
         else:
             await program.handle(message.value)
 
-    async with client.queue("orders", "workers") as worker:
-        await worker.run(handle, concurrency=8, stop=stop)
+    with suppress(raftmq.errors.LeaseExpired):  # a fault made an acknowledgement late, so its message was redelivered
+        async with client.queue("orders", "workers") as worker:
+            await worker.run(handle, concurrency=8, stop=stop)
     if "stops-silently" not in flaws:
         print("done")
 
