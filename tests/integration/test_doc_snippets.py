@@ -93,7 +93,7 @@ async def test_readme_snippets_run_and_print_the_expected_output(cluster: LocalC
     quick_start, python = outputs
     assert quick_start.endswith("\nhello\n")
     assert set(quick_start.splitlines()) <= set(shown.splitlines())
-    assert python.endswith("0 b'customer-7' b'hello'\n")
+    assert python.endswith("0 b'customer-7' b'hello'\n1 b'customer-7' b'world'\n")
 
 
 @pytest.mark.parametrize(("page", "counts"), [("kafka", [1]), ("rabbitmq", [1, 1]), ("sqs", [1])])
