@@ -95,7 +95,7 @@ def test_blocking_message_exposes_its_fields_and_remaining_lease(thread: LoopThr
         return QueueMessage(Holder(), queue_pb2.QueueMessage(), Lease(3_600_000, now))
 
     message = BlockingMessage(thread, thread.run(make()))
-    fields = [name for name in dir(message.inner) if not name.startswith("_")]
+    fields = [name for name in dir(QueueMessage) if not name.startswith("_")]
     assert {"lease_left_ms", "value"} < {name for name in fields if not callable(getattr(message, name))}
     assert 0 < message.lease_left_ms <= 3_600_000
 

@@ -105,6 +105,21 @@ class QueueMessage:
     NOT_APPLIED, such as InvalidArgument, this worker still holds the message and can settle it again.
     """
 
+    __slots__ = (
+        "__dict__",  # for the attributes with a default, which most messages never set
+        "_worker",
+        "append_time_ms",
+        "attempt",
+        "delivery",
+        "failures",
+        "first_delivery_time_ms",
+        "offset",
+        "partition",
+        "token",
+        "topic",
+        "value",
+    )
+
     key: bytes | None = None
     value: bytes | None
     headers: tuple[tuple[str, bytes], ...] = ()
