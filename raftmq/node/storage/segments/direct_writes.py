@@ -42,8 +42,6 @@ LOGS_MAX = 4
 """Each log takes a sync of its own, for which the whole write waits. So only this many of a write go to their files."""
 TAIL_FACTOR = 8
 """A tail of more than this many times the new entries is left to the mover, for which no write waits."""
-APPENDS_PER_FILE = 16
-"""A file has room for this many appends of the same size, because a new one takes another sync."""
 CHECKPOINT_SHARE_BYTES = 64 * 1024
 """What a direct write counts towards the next checkpoint, whose flush clears its range deletions."""
 
@@ -127,7 +125,7 @@ class DirectWriter:
         extended = appender.open_segment(generation, segments)
         earlier = segments if extended is None else segments[:-1]
         segment = yield from appender.append(generation, extended, entries)
-        segment = appender.sealed_if_full(segment, earlier, APPENDS_PER_FILE * _total_entry_bytes(added))
+        segment = appender.sealed_if_full(segment, earlier)
         end = TrimPoint(LogIndex(segment.next_index), added[-1].next_offset, segment.last_wall_ms)
         if tail:
             trim = tail_trim(generation, segments, TrimPoint(tail[0].index, tail[0].base_offset, 0), end)

@@ -67,7 +67,10 @@ class TailMover:
             self.examine_all()
 
     def examine_all(self) -> None:
-        """Make the next `move_tails` look at every log, including those that this process has not written to."""
+        """Make the next `move_tails` look at every log, including those that this process has not written to.
+
+        Unlike the other methods, this may run beside a move on another thread.
+        """
         for row in self._database.replicas():
             self._add_unmoved_bytes(row.generation, self._sizes.move_bytes_min)
 
@@ -115,11 +118,12 @@ class TailMover:
             yield FileStep.MOVED
             return is_partial
         finally:
+            with self._store.write_lock:
+                self._pending_work.move = None
             self._add_unmoved_bytes(generation, left_bytes)
 
     def _add_unmoved_bytes(self, generation: Generation, size: int) -> None:
         with self._store.write_lock:
-            self._pending_work.move = None
             if size:
                 self._tail_bytes[generation] = self._tail_bytes.get(generation, 0) + size
 

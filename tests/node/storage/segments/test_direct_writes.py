@@ -39,10 +39,33 @@ def test_large_records_are_written_to_the_disk_once(tmp_path):
         disk.store.sync()
     sizes = [path.stat().st_size for path in disk.path.rglob("*") if path.is_file()]
     assert 40 * MIB < sum(sizes) < 41 * MIB
-    assert len(disk.files) == 3
     disk.kill()
     assert stored(disk, log) == log.entries
     disk.store.close()
+
+
+def test_files_of_large_records_stay_small_beside_their_log():
+    """Retention removes only whole files."""
+    disk = Disk(sizes=SegmentSizes())
+    log = LogBuilder()
+    for _ in range(40):
+        append(disk, log, bytes(900_000))
+    lengths = [segment.length for segment in disk.store.catalog.get(GENERATION)]
+    assert all(length < max(MIB, sum(lengths[:at]) / 8) + MIB for at, length in enumerate(lengths))
+
+
+def test_examining_all_logs_does_not_let_a_direct_write_into_a_file_that_is_being_extended():
+    disk = Disk(sizes=DIRECT)
+    log = LogBuilder()
+    for _ in range(4):
+        append(disk, log, LARGE[: len(LARGE) // 2])
+    moving = disk.mover.move(GENERATION)
+    next(moving)
+    disk.mover.examine_all()
+    append(disk, log)
+    assert tail(disk) == log.entries
+    run(moving)
+    assert stored(disk, log) == log.entries
 
 
 def test_large_append_takes_the_tail_along_and_small_ones_start_the_next():
