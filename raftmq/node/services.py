@@ -105,7 +105,7 @@ def register_services(
         *DeadLetterMethods(view, dispatcher, queue_groups).entries(),
         *ConnectionService(view, activity, nodes, dispatcher, facts.boot_count).entries(),
         *PlanService(view, nodes, dispatcher).entries(),
-        *AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
+        *AccessService(view, authenticator, authorizer, security.tls.authorities, facts.boot_count).entries(),
         *GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
         *TransactionService(view, dispatcher, transactions, facts.transaction_timeout_max_ms, authorizer).entries(),
     ]

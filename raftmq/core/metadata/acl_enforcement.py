@@ -56,9 +56,14 @@ def report_enforcement(
     return [] if reporter in state.enforcing else [replace(state, enforcing=enforcing)]
 
 
-def release_enforcement(state: AclEnforcementSet, nodes: Mapping[NodeId, _Node]) -> Sequence[AclEnforcementSet]:
-    """Let nodes start without ACLs, until all of them have started with ACLs again."""
-    released = AclEnforcementSet(released=_running(nodes))
+def release_enforcement(
+    state: AclEnforcementSet, nodes: Mapping[NodeId, _Node], decider: NodeBoot
+) -> Sequence[AclEnforcementSet]:
+    """Let nodes start without ACLs, until all of them have started with ACLs again.
+
+    `decider` is the node that serves the request. Just after a start, `nodes` may not show its present boot yet.
+    """
+    released = AclEnforcementSet(released=tuple(dict.fromkeys((*_running(nodes), decider))))
     return [] if state == released else [released]
 
 

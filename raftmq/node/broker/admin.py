@@ -206,11 +206,7 @@ class AdminService:
     async def list_topics(
         self, request: admin_pb2.ListTopicsRequest, context: CallContext
     ) -> admin_pb2.ListTopicsResponse:
-        """List the topics in this node's metadata, after waiting until it includes everything committed before startup.
-
-        The metadata never moves back to an older version.
-        """
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
@@ -278,7 +274,7 @@ class AdminService:
     async def list_quotas(
         self, _request: admin_pb2.ListQuotasRequest, context: CallContext
     ) -> admin_pb2.ListQuotasResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 

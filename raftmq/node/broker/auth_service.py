@@ -19,9 +19,9 @@ from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_ru
 from raftmq.common.auth.authentication import Authenticator, LoginResult
 from raftmq.common.auth.scram import MECHANISMS, Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
-from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.common.ids import CONTROLLER_GROUP, BootCount
 from raftmq.common.protobuf_conversion import from_message
-from raftmq.core.metadata.acl_enforcement import release_enforcement
+from raftmq.core.metadata.acl_enforcement import NodeBoot, release_enforcement
 from raftmq.core.metadata.acls import add_rules, remove_rules
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.feature_gates import REQUIRED_ACLS
@@ -70,12 +70,14 @@ class AccessService:
         authenticator: Authenticator,
         authorizer: Authorizer | None,
         authorities: Callable[[], bytes],
+        boot_count: BootCount,
     ) -> None:
         """Create the service. `authorities` returns the trusted client CA certificates as PEM, or b"" without TLS."""
         self._view = view
         self._authenticator = authenticator
         self._authorizer = authorizer
         self._trusted_client_cas = authorities
+        self._boot = NodeBoot(view.controller.node_id, boot_count)
 
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
@@ -190,7 +192,7 @@ class AccessService:
     async def list_users(
         self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         user_table = self._view.image.users
         users = [
             access_pb2.User(name=name, scram_credentials=_scram_credentials(user_table, name))
@@ -250,7 +252,7 @@ class AccessService:
     async def list_keys(
         self, request: access_pb2.ListAccessKeysRequest, context: CallContext
     ) -> access_pb2.ListAccessKeysResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         seeds = list(await self._authenticator.seeds.by_name())
         keys = (key for key in self._view.image.users.keys.values() if request.user in ("", key.user))
         listed = [_access_key_to_proto(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
@@ -276,7 +278,7 @@ class AccessService:
     ) -> rules_pb2.DisableAclsResponse:
         def release(image: MetadataImage) -> Sequence[Event]:
             is_remembered = image.cluster_version >= REQUIRED_ACLS
-            return release_enforcement(image.acl_enforcement, image.nodes) if is_remembered else []
+            return release_enforcement(image.acl_enforcement, image.nodes, self._boot) if is_remembered else []
 
         await self._view.decide(release, context)
         return rules_pb2.DisableAclsResponse(header=self._view.controller_header())
@@ -291,7 +293,7 @@ class AccessService:
     async def list_rules(
         self, request: rules_pb2.ListRulesRequest, context: CallContext
     ) -> rules_pb2.ListRulesResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         authorizer = self._authorizer
         rules = all_rules(self._view.image.rules)
         if not request.include_bindings:

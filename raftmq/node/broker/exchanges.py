@@ -119,7 +119,7 @@ class ExchangeService:
     async def list_exchanges(
         self, request: exchanges_pb2.ListExchangesRequest, context: CallContext
     ) -> exchanges_pb2.ListExchangesResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         image = self._view.image
         names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
         header = self._view.controller_header()

@@ -41,6 +41,7 @@ from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 REPLAY_WAIT_MS = 1_000
 REPLAY_PAUSE_MS = 50
+CATCH_UP_MS = 2_000
 PARTITIONS_MAX = 10_000
 """Maximum number of partitions that one request names, counting duplicates."""
 SETTINGS_CACHED = 8_192
@@ -240,6 +241,14 @@ class MetadataView:
                 raise NotReady("this node has not yet received the current topics from the controller")
             await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
             waited_ms += REPLAY_PAUSE_MS
+
+    async def catch_up(self, context: CallContext) -> None:
+        """Wait until this node's metadata includes every change that any node has acknowledged, as a listing must.
+
+        If the controller does not answer soon, ``wait_until_replayed`` is enough: operators need listings in an outage.
+        """
+        await self.wait_until_replayed(context)
+        await self.controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
 
     def require_controller_version(
         self, entry: MethodHandler, version: int, needs: Callable[[Any], object]

@@ -70,7 +70,7 @@ class PolicyMethods:
     async def list_policies(
         self, request: admin_pb2.ListPoliciesRequest, context: CallContext
     ) -> admin_pb2.ListPoliciesResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         ranked = self._view.image.ranked_policies
         selected = (
             policy

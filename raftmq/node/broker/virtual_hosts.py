@@ -58,7 +58,7 @@ class VirtualHostMethods:
     async def list(
         self, _request: admin_pb2.ListVirtualHostsRequest, context: CallContext
     ) -> admin_pb2.ListVirtualHostsResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         image = self._view.image
         sees = self._dispatcher.visibility_filter(context.caller)
         topics = Counter(

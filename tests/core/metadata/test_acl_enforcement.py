@@ -38,9 +38,17 @@ def test_acls_are_required_only_once_all_running_nodes_enforce_them() -> None:
 def test_released_requirement_returns_only_after_all_nodes_have_restarted_with_acls() -> None:
     cluster = Cluster()
     assert cluster.report(1, 2, 3)
-    [cluster.state] = release_enforcement(cluster.state, cluster.nodes)
+    [cluster.state] = release_enforcement(cluster.state, cluster.nodes, NodeBoot(1, 1))
     assert not cluster.report(1, 2, 3)
     cluster.restart(1, 2)
     assert not cluster.report(1, 2, 3)
     cluster.restart(3)
     assert cluster.report(3)
+
+
+def test_release_holds_although_the_nodes_register_their_start_only_afterwards() -> None:
+    cluster = Cluster()
+    assert cluster.report(1, 2, 3)
+    [cluster.state] = release_enforcement(cluster.state, cluster.nodes, NodeBoot(1, 2))
+    cluster.restart(1, 2, 3)
+    assert not cluster.report(1, 2, 3)

@@ -107,7 +107,7 @@ class QueueGroupMethods:
     async def list_groups(
         self, request: queue_pb2.ListGroupsRequest, context: CallContext
     ) -> queue_pb2.ListGroupsResponse:
-        await self._view.wait_until_replayed(context)
+        await self._view.catch_up(context)
         image = self._view.image
         wanted = (
             [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
