@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
 from raftmq.client.queues.prefetch import IDLE_S, PREFETCH_MAX, Demand
+from raftmq.client.queues.prefetch_buffer import PrefetchBuffer
+from tests.clock import LoopClock
 
 
 def demand_after_work(work_s: float, messages: int = 50) -> Demand:
@@ -74,3 +79,26 @@ def test_queue_worker_refills_its_prefetch_only_when_half_empty_or_a_handler_is_
     assert not full.is_due(1, unstarted=0)
     full.asking = 1
     assert full.is_due(1, unstarted=0), "seven are held, and a hand is free"
+
+
+async def test_worker_that_has_waited_long_is_not_idle_before_its_thread_takes_the_message() -> None:
+    clock = LoopClock()
+    buffer = PrefetchBuffer(Mock(), None, None)
+    buffer.demand.note_delivered(buffer.loop.time())
+    waiting = asyncio.create_task(buffer.wait_for_change(1))
+    await asyncio.sleep(0)
+    clock.advance(10 * IDLE_S)
+    await asyncio.sleep(0)
+    buffer.changed.set()
+    await waiting
+    assert buffer.demand.idle_at(lease_s=30) > buffer.loop.time()
+
+
+@pytest.mark.parametrize("prefetch", [None, 1])
+async def test_message_takes_the_slot_of_a_poll_that_is_still_waiting(prefetch: int | None) -> None:
+    buffer = PrefetchBuffer(Mock(), prefetch, None)
+    buffer.leases = Mock(held_bytes=0)
+    buffer.reserve_slots(1)
+    message = Mock()
+    message.delivery.lease = Mock(is_suspect=False, length_ms=30_000)
+    assert not buffer.add([message], has_key_runs=False)

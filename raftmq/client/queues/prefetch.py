@@ -124,6 +124,10 @@ class Demand:
         self._last_activity_at = now
         self._is_idle = False
 
+    def note_active(self, now: float) -> None:
+        self._last_activity_at = now
+        self._is_idle = False
+
     def note_delivered(self, now: float) -> None:
         """Record that the application has received a message."""
         if self._limited_ahead_s is not None:

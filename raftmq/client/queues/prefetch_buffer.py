@@ -15,9 +15,9 @@ from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.prefetch import IDLE_S, Demand
 from raftmq.errors import RaftmqError
 
-YIELD_S = 0.002
+YIELD_S = 0.01
 """How long the application gets messages without a wait, before the event loop has a turn to receive and
-acknowledge."""
+acknowledge. A shorter time would cut a small response in two, and each half would get its own polls from then on."""
 _delivery_of = attrgetter("delivery")
 
 
@@ -97,7 +97,9 @@ class PrefetchBuffer:
             await self.changed.wait()
         finally:
             self.demand.asking -= asking
-        self._yield_at = self.loop.time() + YIELD_S
+        now = self.loop.time()
+        self.demand.note_active(now)  # a thread that has waited long needs a moment to take its message
+        self._yield_at = now + YIELD_S
 
     async def wait_for_message(self) -> bool:
         """Wait until a message is ready, or return False once the worker closes. Raises the error of a poll."""
@@ -150,10 +152,15 @@ class PrefetchBuffer:
         self.wake_pollers()
 
     def add(self, messages: Sequence[QueueMessage], *, has_key_runs: bool) -> Sequence[QueueMessage]:
-        """Add the messages of one response, and return those that do not fit, for the caller to release."""
+        """Add the messages of one response, and return those that do not fit, for the caller to release.
+
+        They may take the slots of other polls, which might wait for a quota and then lose their messages in turn.
+        """
         if not messages:
             return messages
-        fitting = self._slots_free if self.demand.is_prefetching else self.count_to_request()
+        fitting = self._slots_free + self._slots_reserved
+        if not self.demand.is_prefetching:
+            fitting = min(fitting, self.demand.count_to_fetch(len(self.ready), self.leases.held_bytes))
         kept = messages if self.is_closing else messages[: max(0, fitting)]
         self._slots_free -= len(messages)
         lease = messages[0].delivery.lease
