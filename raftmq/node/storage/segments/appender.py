@@ -105,9 +105,9 @@ class Appender:
             index_crc=append.index_crc,
         )
 
-    def sealed_if_full(self, segment: Segment, earlier: Segments) -> Segment:
-        """Seal `segment` if it has reached an eighth of the `earlier` ones, within the limits."""
+    def sealed_if_full(self, segment: Segment, earlier: Segments, next_bytes: int = 0) -> Segment:
+        """Seal `segment` if `next_bytes` more would take it to an eighth of the `earlier` ones, within the limits."""
         sizes = self._store.sizes
         share = sum(sealed.length for sealed in earlier[-_RECENT_SEGMENTS:]) // _OF_THE_LOG
         full_bytes = min(max(share, sizes.segment_bytes_min), sizes.segment_bytes_max)
-        return segment._replace(is_sealed=segment.length >= full_bytes)
+        return segment._replace(is_sealed=segment.length + next_bytes >= full_bytes)

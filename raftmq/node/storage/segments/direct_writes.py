@@ -125,7 +125,7 @@ class DirectWriter:
         extended = appender.open_segment(generation, segments)
         earlier = segments if extended is None else segments[:-1]
         segment = yield from appender.append(generation, extended, entries)
-        segment = appender.sealed_if_full(segment, earlier)
+        segment = appender.sealed_if_full(segment, earlier, _total_entry_bytes(added))
         end = TrimPoint(LogIndex(segment.next_index), added[-1].next_offset, segment.last_wall_ms)
         if tail:
             trim = tail_trim(generation, segments, TrimPoint(tail[0].index, tail[0].base_offset, 0), end)

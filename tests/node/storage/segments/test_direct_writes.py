@@ -51,7 +51,7 @@ def test_files_of_large_records_stay_small_beside_their_log():
     for _ in range(40):
         append(disk, log, bytes(900_000))
     lengths = [segment.length for segment in disk.store.catalog.get(GENERATION)]
-    assert all(length < max(MIB, sum(lengths[:at]) / 8) + MIB for at, length in enumerate(lengths))
+    assert all(length < max(MIB, sum(lengths[:at]) / 7) for at, length in enumerate(lengths))
 
 
 def test_examining_all_logs_does_not_let_a_direct_write_into_a_file_that_is_being_extended():
