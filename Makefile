@@ -133,7 +133,7 @@ soak: $(STAMP) ## Run at full load for MINUTES (default 10), and check elections
 CHAOS ?= kill-leader kill-all pause-leader die-at-sync die-at-write die-at-move isolate-leader mute-leader deaf-leader \
 	one-link black-hole hold-then-deliver disk-full sync-error slow-sync power-cut bit-flip clock-jump moving-replicas \
 	outlived-follower zombie-producer timed-out-sends wiped-directory damaged-segment metadata-churn not-idempotent \
-	bit-rot bit-rot-node-down any-bit \
+	bit-rot bit-rot-node-down any-bit direct-writes \
 	queue-kill-leader queue-paused-worker queue-lost-workers queue-ordered queue-own-leases queue-effectively-once \
 	group-zombie group-lost-members group-coordinator-killed kafka-kill-leader kafka-isolate-leader kafka-share-kill-leader \
 	amqp-kill-leader amqp-paused-node amqp-cut-off-node sqs-kill-leader sqs-fifo-kill-leader \

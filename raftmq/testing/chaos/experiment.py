@@ -131,8 +131,8 @@ class Produce(Model):
     """The number of distinct keys."""
     batch: Annotated[int, Field(ge=1, le=1000)] = 1
     """The number of records that are sent as one atomic batch."""
-    value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
-    """The size of each value."""
+    value_bytes: Annotated[int, Field(ge=0, le=1_000_000)] = 100
+    """The size of each value. A whole batch must fit into 1 MiB."""
     idempotent: bool = True
     """Whether the producers are idempotent."""
     acks: Literal["all", "quorum"] = "all"
@@ -601,9 +601,10 @@ class Experiment(Model):
             problems.append(
                 f"cluster.partitions: must be 1 for the workload {workload}, which uses the topic as its queue"
             )
-        raising = [plan.nodes for plan in self.faults if isinstance(plan, Upgrade) and plan.raise_version]
-        if self.storage is not None and (raising != [None] or not self.one_at_a_time):
-            problems.append("storage: needs 'one_at_a_time', and one 'upgrade' of all nodes with 'raise_version'")
+        upgrades = [plan for plan in self.faults if isinstance(plan, Upgrade)]
+        raising = [plan.nodes for plan in upgrades if plan.raise_version]
+        if self.storage is not None and upgrades and (raising != [None] or not self.one_at_a_time):
+            problems.append("storage: with upgrades, needs 'one_at_a_time', and one of all nodes with 'raise_version'")
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:

@@ -35,6 +35,7 @@ def test_every_shipped_experiment_loads_and_schedules_faults(path: Path) -> None
         ("faults: [{fault: kill}]", "faults[0]: set either 'at' or 'repeat'"),
         ("faults: [{fault: kill, at: 99, lasts: 1}]", "faults[0]: begins at 99.0 s, after the end of the load at 30 s"),
         ("faults: [{fault: kill, at: 1, target: 4}]", "faults[0].target: there is no node 4"),
+        ("storage: {}\nfaults: [{fault: upgrade, at: 1}]", "storage: with upgrades, needs 'one_at_a_time'"),
         ("faults: [{fault: upgrade, at: 1, nodes: [1, 4]}]", "faults[0].nodes: there is no node 4"),
         (
             "faults: [{fault: upgrade, at: 1, raise_version: true}, {fault: upgrade, at: 9, to: previous}]",

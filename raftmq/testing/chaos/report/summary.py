@@ -93,7 +93,7 @@ def describe_statistics(figures: dict[str, Any]) -> list[str]:
         lines.append(
             f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
             f"bulk records were acknowledged. The backup took "
-            f"{_format_count(storage['restore_points'], 'restore point')} after the upgrade, and tiered topics had "
+            f"{_format_count(storage['restore_points'], 'restore point')} after any upgrade, and tiered topics had "
             f"{sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
         )
     if storage.get("joined_late"):
