@@ -225,10 +225,11 @@ class Limits(Model):
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
     """The largest gRPC request or AMQP message."""
     kafka_request_bytes: Annotated[int, Field(ge=64 * KIB, lt=2**31)] = 100 * MIB
-    """The largest request of a Kafka client, by default as in Kafka. A larger one closes its connection."""
+    """The largest request of a Kafka client, by default as in Kafka. A larger produce request fails with
+    `MESSAGE_TOO_LARGE`, and any other closes its connection."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
     """The memory of a node's process. Reads get smaller or wait to stay within it, and requests that cannot wait fail
-    with `MEMORY_PRESSURE`. With 0, the node follows its cgroup's limit or the machine's memory, and rejects nothing."""
+    with `MEMORY_PRESSURE`. With 0, the limit is that of the node's cgroup, or else the machine's memory."""
     produce_memory_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
     """A node's memory for unacknowledged batches. Produce calls beyond it fail with `OVERLOADED`."""
     peer_queue_bytes: Annotated[int, Field(ge=MIB)] = 32 * MIB

@@ -41,6 +41,8 @@ from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 CALL_MS = 15_000
 """The timeout of a call for which the client's request gives none."""
+QUOTA_WAIT_S = 20.0
+"""How long a request waits for a quota. The clients of all protocols wait at least 30 s for a response by default."""
 RETRY_PAUSE_S = 0.1
 RETRY_MIN_S = 1.0
 """A call is not retried with less time left: the client would get a timeout instead of the real error."""
@@ -157,18 +159,19 @@ class ClientContext:
         """Whether a quota may apply to this client's calls."""
         return self.calls.quotas.active and self.has_quota
 
-    async def charge_request(self, method: AnyMethod, size: int) -> None:
-        """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_subject_to_quota`
-        first.
-        """
-        await self.calls.quotas.wait_and_charge(self.quota_principal, method, size)
+    async def wait_for_quota(self, method: AnyMethod, within_s: float) -> bool:
+        """Wait until the client's quotas allow a request, and return True. Return False after `within_s`."""
+        return await self.calls.quotas.wait_for_quota(self.quota_principal, method, within_s=within_s)
 
-    async def charge_response(self, method: AnyMethod, size: int) -> None:
-        """Charge a response of `size` bytes, and wait until the quotas allow sending it. Check `is_subject_to_quota`
-        first.
+    async def charge_request(self, method: AnyMethod, size: int, within_s: float = QUOTA_WAIT_S) -> None:
+        """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_subject_to_quota`
+        first. Raises QuotaExceeded after `within_s`.
         """
+        await self.wait_for_quota(method, within_s)
+        self.calls.quotas.admit(self.quota_principal, method, size)
+
+    def charge_response(self, method: AnyMethod, size: int) -> None:
         self.calls.quotas.charge_response(self.quota_principal, method, size)
-        await self.calls.quotas.wait_for_quota(self.quota_principal, method)
 
     @property
     def is_closing(self) -> bool:
@@ -186,10 +189,11 @@ class ClientContext:
         patient: bool = True,
         retry: bool = False,
         on_routed: Callable[[], None] | None = None,
+        quota_wait_s: float = QUOTA_WAIT_S,
     ) -> ResponseT:
         """Call the broker, and return its response or raise its RaftmqError.
 
-        A client that exceeds its quota is delayed, because it would treat an error as a lost message.
+        A client that exceeds its quota is delayed for up to `quota_wait_s`, and only then gets QuotaExceeded.
 
         `group` is the Raft group whose leader responds: the call fails soon after a leader that hangs is replaced.
         With `patient` false, the call does not wait for an election. With `retry`, it is repeated for up to `within_ms`
@@ -197,10 +201,12 @@ class ClientContext:
         is called when the waits for quotas and metadata are over, right before the request is handled or forwarded.
         """
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
-        context = CallContext.for_new_call(max(within_ms, 1), self.caller, wait_for_leader=patient)
         is_metered = self.is_subject_to_quota
         if is_metered:
-            await self.charge_request(method, request.ByteSize())
+            await self.charge_request(method, request.ByteSize(), quota_wait_s)
+            if method.fetches:
+                self.calls.quotas.limit_read(self.quota_principal, request)
+        context = CallContext.for_new_call(max(within_ms, 1), self.caller, wait_for_leader=patient)
         call = (
             self._call_with_retries(method, request, context, group)
             if retry
@@ -222,7 +228,7 @@ class ClientContext:
                 activity.end(source)
         self.counts.add(method.path, "OK")
         if is_metered:
-            await self.charge_response(method, response.ByteSize())
+            self.charge_response(method, response.ByteSize())
         return response
 
     def begin_append(self, append: CheckedAppend, done: Done) -> bool:
@@ -240,7 +246,7 @@ class ClientContext:
         records = append.records
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         is_metered = self.is_subject_to_quota
-        if is_metered and not calls.quotas.allows(self.quota_principal, method):
+        if is_metered and calls.quotas.wait_s(self.quota_principal, method):
             return False
 
         def on_result(result: Ack | RaftmqError) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.security.identity import address_of
+from raftmq.node.net.tcp_progress import progress_of
 from raftmq.node.net.tls_sniffing import original_peer, port_of
 
 
@@ -34,3 +35,9 @@ class TransportActivity(ClientActivity):
 
     def is_closing(self) -> bool:
         return self._transport.is_closing()
+
+    def sent_bytes(self) -> int | None:
+        return progress_of(self._transport.get_extra_info("socket")).sent_bytes
+
+    def received_bytes(self) -> int | None:
+        return progress_of(self._transport.get_extra_info("socket")).received_bytes

@@ -49,6 +49,7 @@ def _receives(topic: str) -> Iterator[Parts]:
     yield receive("four billion messages", "max_messages", max_messages=2**32 - 1)
     yield receive("four gibibytes", "max_bytes", max_bytes=2**32 - 1)
     yield receive("a lease backwards", "lease", lease=Duration(seconds=-1))
+    yield receive("a lease of 13 hours", "lease", lease=Duration(seconds=13 * 3600))
     yield receive("a lease of nothing", "lease", lease=Duration())
     yield receive("a wait backwards", "max_wait", max_wait=Duration(seconds=-1))
     yield receive("a worker of a kibibyte", "worker", worker="x" * 1024)

@@ -25,7 +25,7 @@ from raftmq.protocols.amqp.records.record_mapping import (
     PROPERTIES_BYTES_MAX,
     UNVERIFIED_USER,
     envelope_of,
-    serialize_record,
+    record_parts,
 )
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
@@ -62,7 +62,7 @@ def envelope(headers: dict[str, Any] | None = None, **properties: bytes) -> Enve
 
 
 def published(sent: Envelope, body: bytes = b"body", **options: Any) -> types_pb2.Record:
-    (record,) = types_pb2.RecordSet.FromString(serialize_record(sent, body, **options)).records
+    (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(sent, body, **options))).records
     check_records([record])
     return record
 

@@ -35,10 +35,12 @@ class Piece(NamedTuple):
     """Why the records cannot be decoded. `record_set` is then empty."""
 
 
-def decode_in_one_piece(header: types_pb2.BatchHeader, payload: bytes) -> Piece | None:
-    """Decode a whole batch, or return None if it is too large for that. Raises Unimplemented for an unknown codec."""
+def decode_in_one_piece(header: types_pb2.BatchHeader, payload: bytes, size_max: int = 0) -> Piece | None:
+    """Decode a whole batch, or return None if it is in Kafka's format and decompresses to more than `size_max` bytes,
+    by default RAW_SIZE_MAX. Raises Unimplemented for an unknown codec.
+    """
     try:
-        return Piece(0, header.count, *decode_record_set(header, payload))
+        return Piece(0, header.count, *decode_record_set(header, payload, size_max))
     except CorruptBatch as error:
         return None if is_too_large(error) else _unreadable(0, header.count, error.message)
 

@@ -380,6 +380,7 @@ class BackupService:
             async for part in parts:
                 answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())
                 await stream.await_unless_ended(stream.send(answer))
+                await stream.await_unless_ended(stream.allowance.wait_to_read())
 
     def _validate_group_id(self, number: int) -> GroupId:
         """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""

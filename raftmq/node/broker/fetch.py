@@ -34,7 +34,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.partition.stored_batches import decode_piece_at, offset_after, report_skipped
-from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
+from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -146,20 +146,21 @@ class FetchMethod:
                 _add_gap_batches(response, position, row.base_offset, bounds.term)
             stored = _add_batch(response, row)
             if stored.header.codec == types_pb2.CODEC_KAFKA and not request.kafka_batches:
-                if expanded > max_bytes or not await _reserve_decode_memory(
-                    memory, stored.header, is_first=row is batches[0]
-                ):
+                piece = None
+                if expanded <= max_bytes:
+                    piece = await decode_piece_at(
+                        row, stored.header, offset, memory, may_wait=len(response.batches) == 1
+                    )
+                if piece is None:
                     del response.batches[-1]
                     response.next_offset = row.base_offset
                     return response, False
-                piece = await decode_piece_at(row, stored.header, offset)
                 if piece.error:
                     report_skipped(name, row, piece)
                     del response.batches[-1]
                 else:
                     _convert_kafka_batch(stored, piece)
                     expanded += len(piece.raw) - len(row.payload)
-                    memory.resize(max(memory.size, expanded))
                 if piece.end < row.count:
                     response.next_offset = offset_after(row, piece)
                     return response, bool(piece.error)
@@ -187,18 +188,6 @@ def _convert_kafka_batch(stored: types_pb2.StoredBatch, piece: Piece) -> None:
     stored.records = build_batch(stored.header, piece.raw).records
 
 
-async def _reserve_decode_memory(memory: Reservation, header: types_pb2.BatchHeader, *, is_first: bool) -> bool:
-    """Reserve memory for decoding a batch, and return whether there is any. Only a response's first batch waits for it.
-
-    Kafka's format does not say how large a batch will be, so the caller corrects the reservation afterwards.
-    """
-    is_unknown = is_first and header.codec == types_pb2.CODEC_KAFKA
-    size = memory.size + max(header.raw_size, SMALL_BYTES if is_unknown else 0)
-    if is_first:
-        await memory.acquire(size)
-    return memory.try_resize(size)
-
-
 def _add_gap_batches(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
     """Add placeholder batches to a fetch response that tell the consumer to skip the offsets in [position, until)."""
     while position < until:
@@ -223,14 +212,11 @@ async def unpack(
     size = 0
     for row in batches:
         header = types_pb2.BatchHeader.FromString(row.header)
-        if not await _reserve_decode_memory(memory, header, is_first=not response.records):
+        if (piece := await decode_piece_at(row, header, offset, memory, may_wait=not response.records)) is None:
             response.next_offset = row.base_offset
             return
-        piece = await decode_piece_at(row, header, offset)
         if piece.error:
             report_skipped(partition_name, row, piece)
-        if header.codec == types_pb2.CODEC_KAFKA:
-            memory.resize(memory.size + len(piece.raw))
         if is_budget_exhausted():
             await pause()
         for position, record in _records_with_offsets(row, piece, offset):
@@ -310,9 +296,12 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     dispatcher.readers.note_reader_joined(fetch.topic)  # also while it has no credit
     try:
         while await stream.await_unless_ended(credit.wait_for_credit()):
+            if dispatcher.quotas.active:
+                await stream.await_unless_ended(stream.allowance.wait_to_read())
             # A client that grants a few records at a time must not cause a mebibyte to be read each time. Wasted reads
             # stay close to the size of the previous response.
             fetch.max_bytes = min(credit.bytes, credit.items * record_bytes, ANSWER_BYTES_MAX)
+            stream.allowance.limit_read(fetch)
             answer = await stream.await_unless_ended(_fetch(dispatcher, fetch, stream.caller))
             _trim_to_credit(credit, answer)
             if answer.batches:

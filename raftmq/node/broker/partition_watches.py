@@ -1,8 +1,8 @@
 """Remembers which partitions have nothing to deliver, so that a long poll over many of them need not ask each one.
 
 A *watch* is a background call to a partition's leader that ends when the partition has something. It outlives the poll
-that started it, and all polls of this node share it. A partition without a watch is simply asked, so a watch may end at
-any time and for any reason.
+that started it, and all polls of this node share it, so it uses no client's turns or memory. A partition without a
+watch is simply asked, so a watch may end at any time and for any reason.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.replica.local_replicas import LocalReplicas
+from raftmq.node.scheduling.scheduler import Scheduler
 
 WATCH_MS = 50_000
 """How long one call of a watch waits. It is repeated if a poll has relied on the watch meanwhile."""
@@ -36,7 +37,8 @@ class _Watch:
 class PartitionWatches:
     """The watches of one node. A key names what is awaited in the partition, such as a queue group or an offset."""
 
-    def __init__(self, replicas: LocalReplicas) -> None:
+    def __init__(self, replicas: LocalReplicas, scheduler: Scheduler) -> None:
+        self._flow = scheduler.background
         self._replicas = replicas
         self._watches: dict[tuple[GroupId, Hashable], _Watch] = {}
         self._tasks = BackgroundTasks("partition-watch", log_task_failure)
@@ -58,7 +60,7 @@ class PartitionWatches:
         """
         task = self.find(partition, key)
         if task is None or task is asyncio.current_task():
-            task = self._tasks.spawn(self._run_watch(partition, key, news))
+            task = self._tasks.spawn(self._flow.task(self._run_watch(partition, key, news)))
             self.claim(partition, key, task)
         return task
 

@@ -21,6 +21,7 @@ from random import Random
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.core.metadata.feature_gates import TRANSACTIONS
+from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.errors import (
     DataLoss,
     NotFound,
@@ -39,7 +40,7 @@ from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, max_wait_ms, validate_li
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WAIT_MIN_MS
-from raftmq.node.broker.poll_batches import decompressed_response
+from raftmq.node.broker.poll_batches import decompressed_response, drop_gap_batches
 from raftmq.node.broker.poll_watches import PollWatches, ReadPosition
 from raftmq.v1 import broker_pb2, groups_pb2
 
@@ -320,6 +321,7 @@ class PollMethod:
     ) -> groups_pb2.PollResponse:
         max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
         name = f"{position.topic}/{position.partition}"
+        drop_gap_batches(fetched)
         readout = await decompressed_response(
             fetched, position.offset, max_bytes, self._dispatcher.budget, name, accepts_batches=request.accepts_batches
         )
@@ -361,4 +363,6 @@ def _with_error_location(error: RaftmqError, position: ReadPosition) -> RaftmqEr
 
 
 def _has_records(answer: broker_pb2.FetchResponse | RaftmqError) -> bool:
-    return not isinstance(answer, RaftmqError) and bool(answer.records or answer.batches)
+    if isinstance(answer, RaftmqError):
+        return False
+    return bool(answer.records) or any(not batch.header.flags & FLAG_CONTROL for batch in answer.batches)

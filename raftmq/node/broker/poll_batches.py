@@ -1,15 +1,18 @@
-"""Converts fetched batches to a form that the caller of Poll can read, which need not have any codec."""
+"""Converts fetched batches to a form that the caller of Poll can read, which need not have any codec.
+
+Batches are fetched as they are stored, and expanded only here. So no poll holds a large result while it waits.
+"""
 
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset, Term
-from raftmq.core.records.batch import FLAG_SPARSE, build_batch, decode_record_set
-from raftmq.errors import CorruptBatch
+from raftmq.core.records.batch import FLAG_CONTROL, FLAG_SPARSE, build_batch
+from raftmq.core.records.batch_pieces import decode_in_one_piece
 from raftmq.node.broker.fetch import unpack
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
-from raftmq.v1 import broker_pb2
+from raftmq.v1 import broker_pb2, types_pb2
 
 
 async def decompressed_response(
@@ -42,13 +45,9 @@ async def _add_decompressed_batches(
     """Add the batches of `fetched` to `response`, up to the first that is corrupt or does not fit."""
     size = 0
     for batch in fetched.batches:
-        size += batch.header.raw_size
         response.next_offset = batch.base_offset
-        if size > max_bytes or not memory.try_resize(size):
-            return
-        try:
-            raw = decode_record_set(batch.header, batch.records)[1] if batch.header.codec else batch.records
-        except CorruptBatch:
+        raw = _decompress(batch, max_bytes - size)
+        if raw is None or not memory.try_resize(size := size + len(raw)):
             return
         added = response.batches.add(
             base_offset=batch.base_offset,
@@ -60,6 +59,23 @@ async def _add_decompressed_batches(
         if is_budget_exhausted():
             await pause()
     response.next_offset = fetched.next_offset
+
+
+def _decompress(batch: types_pb2.StoredBatch, size_max: int) -> bytes | None:
+    """Return the serialized records of a batch, or None if they are corrupt or take more than `size_max` bytes."""
+    if batch.header.raw_size > size_max:
+        return None
+    if not batch.header.codec:
+        return batch.records
+    piece = decode_in_one_piece(batch.header, batch.records, size_max)
+    return None if piece is None or piece.error or len(piece.raw) > size_max else piece.raw
+
+
+def drop_gap_batches(fetched: broker_pb2.FetchResponse) -> None:
+    """Remove the placeholders for skipped offsets, which a Fetch with ``kafka_batches`` adds."""
+    batches = fetched.batches
+    for position in reversed([at for at, batch in enumerate(batches) if batch.header.flags & FLAG_CONTROL]):
+        del batches[position]
 
 
 def _to_batch_rows(fetched: broker_pb2.FetchResponse) -> list[BatchRow]:

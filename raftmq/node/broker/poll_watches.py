@@ -41,6 +41,7 @@ class ReadPosition:
         request = broker_pb2.FetchRequest(
             topic=self.topic, topic_id=self.topic_id, partition=self.partition, offset=self.offset, max_bytes=max_bytes
         )
+        request.kafka_batches = True
         request.max_wait.FromMilliseconds(wait_ms)
         return request
 
@@ -56,7 +57,7 @@ class PollWatches:
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._dispatcher = dispatcher
-        self._watches = PartitionWatches(view.replicas)
+        self._watches = PartitionWatches(view.replicas, dispatcher.scheduler)
 
     def is_at_end(self, position: ReadPosition) -> bool:
         """Return whether a watch knows that there are no records at `position`."""

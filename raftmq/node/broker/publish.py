@@ -1,8 +1,9 @@
 """Publish, which routes records through an exchange and appends them to every matching topic.
 
 It sends one Produce per topic through this node's method table, so each is routed, forwarded, retried and deduplicated
-as usual. These calls run concurrently and independently: an error in one topic does not affect the others, and the
-response has a result for each. The publishes of one PublishMany share these calls (``shared_appends``).
+as usual. These calls run independently, and as many at once as there is memory for. An error in one topic does not
+affect the others, and the response has a result for each. The publishes of one PublishMany share these calls
+(``shared_appends``).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from raftmq.errors import (
     UnknownExchange,
     Unroutable,
 )
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.request_validation import expect_non_empty, read_duration_ms
@@ -46,14 +48,13 @@ from raftmq.node.broker.exchange_routing import Headers
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin
 from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS
 from raftmq.node.net.interceptor import to_client_error
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 TOPICS_MAX = 1_000
 """Maximum number of topics that one publish reaches."""
 RECORDS_MAX = 100_000
 """Maximum number of records that one publish appends over all topics. Each is processed once per topic."""
-BYTES_MAX = 64 * 1024 * 1024
-"""Maximum number of bytes that one publish appends over all topics."""
 VERSION_WAIT_MS = 2_000
 """How long to wait for a metadata version that other nodes already have."""
 FAILED_TOPICS_NAMED = 10
@@ -132,7 +133,8 @@ class PublishMethod:
         _check_copy_limit(request, len(route.topics) + bool(transient))
         # These tasks never outlive the call and never raise.
         inner = for_topics(context)
-        results = await asyncio.gather(*(self._append_to_topic(topic, request, inner) for topic in route.topics))
+        size = request.ByteSize()
+        results = await asyncio.gather(*(self._append_to_topic(topic, request, size, inner) for topic in route.topics))
         if transient:
             results.append(await self._deliver_to_transient_queues(transient, request, results, inner))
         self.conclude(request, results, sum(result.HasField("error") for result in results))
@@ -208,11 +210,12 @@ class PublishMethod:
             await leader_retry.back_off_or_raise(error, VERSION_WAIT_MS)
 
     async def _append_to_topic(
-        self, topic: str, request: exchanges_pb2.PublishRequest, context: CallContext
+        self, topic: str, request: exchanges_pb2.PublishRequest, size: int, context: CallContext
     ) -> exchanges_pb2.TopicResult:
         """Append the records to one topic. Errors are returned in the result instead of being raised."""
         try:
-            answer = await self._dispatcher.call(rpc_methods.PRODUCE, self._produce(topic, request), context)
+            async with CopyReservation(self._dispatcher.budget, size):
+                answer = await self._dispatcher.call(rpc_methods.PRODUCE, self._produce(topic, request), context)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
             return topic_result(topic, error)
         return topic_result(topic, answer)
@@ -330,7 +333,7 @@ def check_publish_request(request: exchanges_pb2.PublishRequest) -> None:
                 "Publish does not accept a producer id, because sequences are per partition: use a message id",
                 field="batch.header.producer_id",
             )
-        check_batch(request.batch, max_batch_bytes=BYTES_MAX)
+        check_batch(request.batch, max_batch_bytes=ANY_SIZE)
         return
     if request.HasField("partition_key"):
         raise InvalidArgument(
@@ -343,9 +346,9 @@ def check_publish_request(request: exchanges_pb2.PublishRequest) -> None:
         check_message_id(request.message_id, "message_id")
 
 
-def is_within_copy_limit(records: int, size: int, topics: int) -> bool:
-    """Return whether ``_check_copy_limit`` accepts a request of `size` bytes."""
-    return topics <= TOPICS_MAX and records * topics <= RECORDS_MAX and size * topics <= BYTES_MAX
+def is_within_copy_limit(records: int, topics: int) -> bool:
+    """Return whether ``_check_copy_limit`` accepts a request with this many records."""
+    return topics <= TOPICS_MAX and records * topics <= RECORDS_MAX
 
 
 def _check_copy_limit(request: exchanges_pb2.PublishRequest, topics: int) -> None:
@@ -358,11 +361,6 @@ def _check_copy_limit(request: exchanges_pb2.PublishRequest, topics: int) -> Non
     if records * topics > RECORDS_MAX:
         raise MessageTooLarge(
             f"sending {records} records to {topics} topics exceeds the limit of {RECORDS_MAX} copies", field="records"
-        )
-    if request.ByteSize() * topics > BYTES_MAX:
-        raise MessageTooLarge(
-            f"sending {request.ByteSize()} bytes to {topics} topics exceeds the limit of {BYTES_MAX} bytes in total",
-            field="records",
         )
 
 

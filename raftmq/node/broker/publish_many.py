@@ -26,6 +26,7 @@ from raftmq.node.broker.publish import PublishMethod, check_publish_request, for
 from raftmq.node.broker.security.redaction import redact_error, redact_results
 from raftmq.node.broker.shared_appends import Result, SharedAppend, SharedAppends
 from raftmq.node.io_interfaces import Clock
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2, exchanges_pb2
 
@@ -143,7 +144,7 @@ class _Call:
         records = request.records
         count = len(records)
         topics = self._plain_topics(request) if request.message_id and 1 <= count <= PLAIN_RECORDS_MAX else ()
-        if not topics or not is_within_copy_limit(count, size, len(topics)):
+        if not topics or not is_within_copy_limit(count, len(topics)):
             self._start(self._call(position, request))
             return
         part = broker_pb2.ProducePart(message_id=request.message_id)
@@ -153,7 +154,7 @@ class _Call:
         if isinstance(request, broker_pb2.ProduceRequest) and request.HasField("partition"):
             partition = request.partition
         appends = [self._shared.append_for(topic, part, size, acks, partition) for topic in topics]
-        parts = [(append, append.add(position, part)) for append in appends]
+        parts = [(append, append.add(position, part, size)) for append in appends]
         self._plain[position] = _PlainRequest(request, count, parts, len(parts))
 
     def _plain_topics(self, request: Request) -> Sequence[str]:
@@ -195,7 +196,8 @@ class _Call:
             return error
 
     async def _run_append(self, append: SharedAppend) -> None:
-        await append.run(self._produce)
+        async with CopyReservation(self._dispatcher.budget, append.size):
+            await append.run(self._produce)
         for position in append.owners:
             plain = self._plain[position]
             plain.unfinished -= 1

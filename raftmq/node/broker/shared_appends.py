@@ -28,6 +28,7 @@ class SharedAppend:
     def __init__(self, request: broker_pb2.ProduceRequest, room_bytes: int = 0) -> None:
         self.room_bytes = room_bytes
         """How much the parts may still grow."""
+        self.size = 0
         self.owners: list[int] = []
         """The position in the call of the request that each part belongs to."""
         self._request = request
@@ -40,8 +41,9 @@ class SharedAppend:
         """
         self._template_receipt = types_pb2.Receipt()
 
-    def add(self, owner: int, part: broker_pb2.ProducePart) -> int:
+    def add(self, owner: int, part: broker_pb2.ProducePart, size: int) -> int:
         """Add a part, and return its index."""
+        self.size += size
         self.owners.append(owner)
         self._parts.append(part)
         return len(self._parts) - 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
 from raftmq.errors import Overloaded, ShuttingDown
@@ -27,7 +28,10 @@ class CallSlots:
     out.
     """
 
-    def __init__(self, limit: int, budget: MemoryBudget | None = None) -> None:
+    def __init__(
+        self, limit: int, budget: MemoryBudget | None = None, buffers_too_much: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._buffers_too_much = buffers_too_much
         self._limit = limit
         self._memory_budget = budget
         self._slots = FairSemaphore(limit)
@@ -54,7 +58,9 @@ class CallSlots:
         )
 
     def has_room_to_wait(self) -> bool:
-        return self.waiting_calls < WAITING_FACTOR * self._limit and not self._is_memory_short
+        return self.waiting_calls < WAITING_FACTOR * self._limit and not (
+            self._is_memory_short or self._buffers_too_much()
+        )
 
     def check_total(self, unidentified: int) -> None:
         """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated.

@@ -37,7 +37,8 @@ class FairSemaphore:
     def is_crowded(self, lane: Hashable) -> bool:
         """Return whether several tasks wait in `lane`, and no fewer than in the average lane."""
         lane_length = len(self._lanes.get(lane, ()))
-        return lane_length > 1 and (lane_length + 1) * len(self._lanes) > self.waiting
+        queued = sum(map(len, self._lanes.values()))  # `waiting` includes tasks that have a slot, and have not run yet
+        return lane_length > 1 and (lane_length + 1) * len(self._lanes) > queued
 
     def release(self) -> None:
         self.free += 1

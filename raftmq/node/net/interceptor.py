@@ -119,11 +119,15 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._counts = counts
         self._limits = limits
         self._calls_authenticating = 0
-        self.slots = CallSlots(limits.calls, budget)
-        self.queue = CallQueue(self.slots)
         self._request_receiver = RequestReceiver(
-            limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting_calls, scheduler
+            limits.message_bytes,
+            limits.arrival_s,
+            budget or MemoryBudget(),
+            lambda: self.slots.waiting_calls,
+            scheduler,
         )
+        self.slots: CallSlots = CallSlots(limits.calls, budget, self._request_receiver.buffers_too_much)
+        self.queue = CallQueue(self.slots)
         self._wrapped_handlers: dict[str, tuple[Handler, Handler]] = {}
 
     @property

@@ -34,6 +34,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.tiers.remote_log import RemoteLog
+from raftmq.node.scheduling.blocked_writes import BlockedWrites
 from raftmq.node.scheduling.memory_budget import COPIES, MemoryBudget, Purpose
 from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 from raftmq.settings import Overflow
@@ -65,7 +66,13 @@ class LocalPartitions(PartitionReader):
         scheduler: Scheduler | None = None,
     ) -> None:
         budget = MemoryBudget(limit_bytes, lambda: max(self.held_bytes, replicas.write_backlog.size))
-        budget.ceilings = {Purpose.PUBLISHES: COPIES * memory_bytes, Purpose.TRANSACTIONS: memory_bytes}
+        budget.ceilings = {
+            Purpose.PUBLISHES: COPIES * memory_bytes,
+            Purpose.COPIES: COPIES * memory_bytes,
+            Purpose.BLOCKED: memory_bytes,
+            Purpose.TRANSACTIONS: memory_bytes,
+        }
+        self.blocked_writes = BlockedWrites(budget)
         super().__init__(replicas, maintenance, reader, clock, budget, remote)
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms
@@ -135,7 +142,13 @@ class LocalPartitions(PartitionReader):
 
         try:
             until = self._room_deadline(self._leader(group_id), request, append.deadline, timeout_ms)
-            await (in_turn(propose) if until is None else self._propose_when_room(group_id, propose, until, in_turn))
+            if until is None:
+                await in_turn(propose)
+            elif self.blocked_writes.has_room(group_id, request.records.size):
+                with self.blocked_writes.hold(group_id, request.records.size):
+                    await self._propose_when_room(group_id, propose, until, in_turn)
+            else:
+                await self._propose_when_room(group_id, propose, arrived, in_turn)  # which does not wait
         except BaseException:
             if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
                 self._release_request_memory(group_id, request)

@@ -7,15 +7,39 @@ import asyncio
 import structlog
 
 from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece, decode_large_batch
+from raftmq.core.records.compression import RAW_SIZE_MAX
 from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.scheduling.memory_budget import COPIES, Reservation
 from raftmq.v1 import types_pb2
+
+TRIAL_BYTES = 8 * 1024 * 1024
+"""Kafka's format does not say how large a batch will be. So this much is decompressed to find out, and a larger batch
+is taken to have the maximum size."""
 
 _log = structlog.get_logger(__name__)
 
 
-async def decode_piece_at(row: BatchRow, header: types_pb2.BatchHeader, offset: int) -> Piece:
-    """Decode the batch or, if it is too large, the piece of it that has `offset`."""
-    return decode_in_one_piece(header, row.payload) or await decode_large_piece_at(row, header, offset)
+async def decode_piece_at(
+    row: BatchRow, header: types_pb2.BatchHeader, offset: int, memory: Reservation, *, may_wait: bool
+) -> Piece | None:
+    """Decode the batch or, if it is too large, the piece of it that has `offset`, and add its size to `memory`.
+
+    Return None if there is no memory for it, unless the caller `may_wait`, which it must not with earlier results.
+    """
+    piece = None
+    size = header.raw_size
+    if header.codec == types_pb2.CODEC_KAFKA:
+        piece = decode_in_one_piece(header, row.payload, TRIAL_BYTES)
+        size = RAW_SIZE_MAX if piece is None else len(piece.raw)
+    held = memory.size
+    if not memory.try_resize(held + COPIES * size):
+        if not may_wait:
+            return None
+        piece = None
+        await memory.acquire(held + COPIES * size)
+    piece = piece or decode_in_one_piece(header, row.payload) or await decode_large_piece_at(row, header, offset)
+    memory.resize(held + COPIES * len(piece.raw))
+    return piece
 
 
 async def decode_large_piece_at(row: BatchRow, header: types_pb2.BatchHeader, offset: int) -> Piece:

@@ -12,9 +12,13 @@ The budget *steers* through `Reservation`: reads get smaller, and then reads and
 for a purpose only while it holds less for that purpose than is free, like a queue in the shared buffer of a switch
 (Choudhury and Hahne, 1998). So one user takes at most half, and always leaves something to the next.
 
-With a configured limit, the budget also *rejects* requests that have nowhere to wait. The *state* of partitions
+Waiting for memory is safe because its holders can finish. Two kinds cannot. Writes that wait for a queue get only a
+small part of a share (``blocked_writes``, `Purpose.BLOCKED`), and a client that has stopped in the middle of a transfer
+is disconnected when others wait (``transfers``).
+
+The budget also *rejects* requests that have nowhere to wait. The *state* of partitions
 (message ids, producers, dead letters and so on) is a part of the fixed memory that stays after a call. When it has
-filled the rest of the limit, leaders reject the batches that would add to it.
+filled the rest of the capacity, leaders reject the batches that would add to it.
 """
 
 from __future__ import annotations
@@ -26,14 +30,19 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple, NoReturn
 
+import structlog
+
 from raftmq.errors import MemoryPressure
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import Flow, current_flow
+from raftmq.node.scheduling.transfers import Transfer
 
 RETRY_AFTER_MS = 500
 LEAST_SHARE = 16
+MARGIN_SHARE = 6
+"""Requests leave the capacity divided by this to the allocator's gaps, and to the requests that are still arriving."""
 STATE_SHARE = 4
-"""The state of partitions may always take the limit divided by this, because caches can make a process look full."""
+"""The state of partitions may always take the capacity divided by this, because caches can make a process look full."""
 SMALL_STATE_BYTES = 256 * 1024
 """A partition with less state accepts everything, so that a full node can still move dead letters to another topic."""
 SMALL_BYTES = 32 * 1024
@@ -47,12 +56,17 @@ MODEST_SHARE = 256
 READ_SHARE = 16
 """A read takes at most what its user may still reserve, divided by this."""
 TRANSACTIONS_SHARE = 16
-"""Large transactions begin only within the limit divided by this. Open ones cannot wait, so they need room to grow."""
+"""Large transactions begin only within the capacity divided by this, because open ones cannot wait for memory."""
+BLOCKED_SHARE = 4
+"""Blocked messages leave their user's share, as long as they take less than the capacity divided by this."""
+STALL_CHECK_S = 1.0
 RETRY_S = 0.01
 """How often reservations that wait are checked. Memory is freed in too many places to be notified of it."""
 MEASURE_EVERY_BYTES = 8 * 1024 * 1024
 """The process is measured again when this much has been counted, because it can grow by a lot within a second."""
 _NOBODY = Client("", "background tasks")
+
+_log = structlog.get_logger(__name__)
 
 
 class Purpose(StrEnum):
@@ -62,6 +76,10 @@ class Purpose(StrEnum):
     """Requests that are arriving or being handled."""
     PUBLISHES = "publishes"
     """AMQP and SQS messages on their way to their queues. AMQP's stay in memory if a leader rejects them."""
+    COPIES = "copies"
+    """The copies that the node makes of a message for its queues or topics, during one attempt to store them."""
+    BLOCKED = "blocked"
+    """AMQP messages that wait for a full or unavailable queue, or for the memory to receive their remainder."""
     TRANSACTIONS = "transactions"
     """AMQP messages that wait for their commit."""
     READS = "reads"
@@ -80,14 +98,11 @@ class _Waiter(NamedTuple):
 
 
 class MemoryBudget:
-    """Limits the memory in flight. `limit` is the configured limit in bytes, or 0 for none. ``others`` returns the
-    bytes of log entries that wait for a disk or a quorum.
-    """
+    """Limits the memory in flight. ``others`` returns the bytes of log entries that wait for a disk or a quorum."""
 
-    def __init__(self, limit: int, others: Callable[[], int] = lambda: 0) -> None:
-        self.limit = limit
-        self.capacity = limit or sys.maxsize
-        """The memory that the process should stay within: the limit, or less if the system offers less."""
+    def __init__(self, capacity: int = 0, others: Callable[[], int] = lambda: 0) -> None:
+        self.capacity = capacity or sys.maxsize
+        """The memory that the process must stay within: the configured limit, or what the system offers."""
         self.resident = 0
         """The resident size at the last measurement, or 0 before the first."""
         self.state_bytes = 0
@@ -109,6 +124,7 @@ class MemoryBudget:
         self._reserved_bytes_by_user: dict[tuple[str, Purpose], int] = {}
         self._reservations: dict[Reservation, None] = {}
         self._waiting_reservations: dict[tuple[str, Purpose], deque[_Waiter]] = {}
+        self._next_stall_check_s = 0.0
 
     @property
     def used_bytes(self) -> int:
@@ -120,6 +136,14 @@ class MemoryBudget:
         """Number of bytes that may be in flight now."""
         return max(self.capacity - self._baseline_bytes, self.capacity // LEAST_SHARE)
 
+    @property
+    def blocked_bytes_max(self) -> int:
+        return min(self.capacity // BLOCKED_SHARE, self.ceilings.get(Purpose.BLOCKED, self.capacity))
+
+    @property
+    def blocked_bytes_left(self) -> int:
+        return self.blocked_bytes_max - self.by_purpose[Purpose.BLOCKED]
+
     def observe(self, resident: int) -> None:
         """Record the process's resident size in bytes."""
         self.resident = resident
@@ -128,8 +152,8 @@ class MemoryBudget:
         if used <= self.capacity // LEAST_SHARE:
             self._idle_baseline_bytes = max(0, resident - used)
         self._baseline_bytes = max(resident - used, min(resident, self._idle_baseline_bytes))
-        has_no_room = self._baseline_bytes > self.limit - self.limit // LEAST_SHARE
-        self.is_full = self.limit > 0 and has_no_room and self.state_bytes > self.limit // STATE_SHARE
+        has_no_room = self._baseline_bytes > self.capacity - self.capacity // LEAST_SHARE
+        self.is_full = has_no_room and self.state_bytes > self.capacity // STATE_SHARE
 
     @property
     def is_tight(self) -> bool:
@@ -154,17 +178,26 @@ class MemoryBudget:
 
     # -- rejecting ---------------------------------------------------------------------------------------------------
 
+    @property
+    def request_bytes_max(self) -> int:
+        """How much may be in flight when a request is admitted, apart from unread responses and blocked messages."""
+        unfinished = self.by_purpose[Purpose.RESPONSES] + self.by_purpose[Purpose.BLOCKED]
+        left = self.allowed_bytes - unfinished - self.capacity // MARGIN_SHARE
+        return max(min(left, self.capacity // 2), self.capacity // LEAST_SHARE)
+
     def has_room(self, size: int, *, is_admitted: bool = False) -> bool:
         """Return whether a request of `size` bytes fits. A single one of any size fits if no other is in flight.
 
-        Consumers that read nothing cannot keep producers out, and a reserve is kept for small requests and for users
-        who hold little. If the request `is_admitted` and needs room for its log entry, publishes do not count: they
-        may all be waiting for the same.
+        Unread responses and blocked messages cannot keep producers out, and a reserve is kept for small requests and
+        for users who hold little. If the request `is_admitted` and needs room for its log entry, publishes and copies
+        do not count: they may all be waiting for the same.
         """
-        responses = self.by_purpose[Purpose.RESPONSES]
+        unfinished = self.by_purpose[Purpose.RESPONSES] + self.by_purpose[Purpose.BLOCKED]
         least = self.capacity // LEAST_SHARE
-        used = self.used_bytes - responses - (self.by_purpose[Purpose.PUBLISHES] if is_admitted else 0)
-        allowed = max(self.allowed_bytes - responses, least)
+        used = self.used_bytes - unfinished
+        if is_admitted:
+            used -= self.by_purpose[Purpose.PUBLISHES] + self.by_purpose[Purpose.COPIES]
+        allowed = self.request_bytes_max
         if not used or used + size <= allowed:
             return True
         flow = current_flow()
@@ -177,20 +210,20 @@ class MemoryBudget:
         return held + size <= self.capacity // MODEST_SHARE
 
     def check(self, size: int, *, is_admitted: bool = False) -> None:
-        """Raise MemoryPressure if a limit is configured and there is no room for a request of `size` bytes."""
-        if self.limit and not self.has_room(size, is_admitted=is_admitted):
+        """Raise MemoryPressure if there is no room for a request of `size` bytes."""
+        if not self.has_room(size, is_admitted=is_admitted):
+            used, allowed = self.used_bytes, self.request_bytes_max
             self.reject(
-                f"this node is low on memory: calls in flight use {self.used_bytes} of the {self.allowed_bytes} bytes "
-                f"allowed",
-                used=self.used_bytes,
-                allowed=self.allowed_bytes,
+                f"this node is low on memory: calls in flight use {used} of the {allowed} bytes allowed",
+                used=used,
+                allowed=allowed,
             )
 
     def check_state_may_grow(self, partition_bytes: int) -> None:
         """Raise MemoryPressure unless the state of a partition, which takes `partition_bytes`, may grow."""
         if self.is_full and partition_bytes >= SMALL_STATE_BYTES:
             self.reject(
-                f"this node is at its memory limit of {self.limit} bytes: message ids, keys, producers and queued "
+                f"this node is at its memory limit of {self.capacity} bytes: message ids, keys, producers and queued "
                 f"messages take {self.state_bytes} bytes, {partition_bytes} of them in this partition. Let them "
                 "expire or be consumed, or raise limits.memory_bytes",
                 state=self.state_bytes,
@@ -200,7 +233,7 @@ class MemoryBudget:
     def reject(self, message: str, **sizes: int) -> NoReturn:
         """Count a rejected request, and raise MemoryPressure with `sizes` and the limit as its metadata."""
         self.refused += 1
-        metadata = {name: str(size) for name, size in (sizes | {"limit": self.limit}).items()}
+        metadata = {name: str(size) for name, size in (sizes | {"limit": self.capacity}).items()}
         raise MemoryPressure(message, retry_after_ms=RETRY_AFTER_MS, metadata=metadata)
 
     # -- steering ----------------------------------------------------------------------------------------------------
@@ -223,8 +256,8 @@ class MemoryBudget:
     def _reservable_bytes(self, purpose: Purpose) -> int:
         """Return what may still be reserved. Half of the capacity is kept for caches, which grow with the load."""
         free = min(self.allowed_bytes, self.capacity // 2) - self.used_bytes
-        if purpose is Purpose.TRANSACTIONS and self.limit:
-            free = min(free, self.limit // TRANSACTIONS_SHARE - self.by_purpose[purpose])
+        if purpose is Purpose.TRANSACTIONS:
+            free = min(free, self.capacity // TRANSACTIONS_SHARE - self.by_purpose[purpose])
         return min(free, self.ceilings[purpose] - self.by_purpose[purpose]) if purpose in self.ceilings else free
 
     def _headroom(self, key: tuple[str, Purpose]) -> int:
@@ -245,12 +278,13 @@ class MemoryBudget:
             and self.used_bytes + size <= self.allowed_bytes + self.capacity // LEAST_SHARE // 2
         )
 
-    def _enqueue(self, reservation: Reservation, size: int) -> asyncio.Future[None]:
+    def _enqueue(self, reservation: Reservation, size: int, *, is_first: bool) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
         if not self._waiting_reservations:
             loop.call_later(RETRY_S, self._grant_waiting_reservations)
         waiter = _Waiter(reservation, size, loop.create_future(), loop.time())
-        self._waiting_reservations.setdefault(reservation.key, deque()).append(waiter)
+        waiters = self._waiting_reservations.setdefault(reservation.key, deque())
+        waiters.insert(0 if is_first else len(waiters), waiter)
         return waiter.granted
 
     def _grant_waiting_reservations(self) -> None:
@@ -266,7 +300,26 @@ class MemoryBudget:
             if not waiters:
                 del self._waiting_reservations[key]
         if self._waiting_reservations:
-            asyncio.get_running_loop().call_later(RETRY_S, self._grant_waiting_reservations)
+            loop = asyncio.get_running_loop()
+            loop.call_later(RETRY_S, self._grant_waiting_reservations)
+            if loop.time() >= self._next_stall_check_s:
+                self._next_stall_check_s = loop.time() + STALL_CHECK_S
+                self._close_stalled_connections()
+
+    def _close_stalled_connections(self) -> None:
+        """Close those of users who hold at least as much for a purpose as somebody who waits for it."""
+        held = self._reserved_bytes_by_user.copy()
+        least_held: dict[Purpose, int] = {}
+        for key in self._waiting_reservations:
+            least_held[key[1]] = min(held.get(key, 0), least_held.get(key[1], sys.maxsize))
+        for reservation in list(self._reservations):
+            transfer, flow = reservation.transfer, reservation._flow
+            if transfer is None or flow is None or reservation.size <= SMALL_BYTES:
+                continue
+            if held[reservation.key] >= least_held.get(reservation.key[1], sys.maxsize) and transfer.is_stalled(flow):
+                _log.warning("stalled connection closed", **flow.client._asdict(), held_bytes=reservation.size)
+                reservation.transfer = None
+                transfer.close()
 
 
 class Reservation:
@@ -275,7 +328,7 @@ class Reservation:
     It belongs to `flow`, by default that of the running step.
     """
 
-    __slots__ = ("_budget", "_flow", "_purpose", "_task", "_user_and_purpose", "size")
+    __slots__ = ("_budget", "_flow", "_purpose", "_task", "_user_and_purpose", "size", "transfer")
 
     def __init__(self, budget: MemoryBudget, purpose: Purpose, flow: Flow | None = None) -> None:
         self._budget = budget
@@ -285,6 +338,8 @@ class Reservation:
         self._task: asyncio.Task[object] | None = None
         """The task that is inside its ``with`` block."""
         self.size = 0
+        self.transfer: Transfer | None = None
+        """Set this if only the client can let the memory go."""
 
     @property
     def client(self) -> Client:
@@ -331,11 +386,14 @@ class Reservation:
             self.resize(size)
         return fits
 
-    async def acquire(self, size: int) -> None:
+    async def acquire(self, size: int, *, is_resuming: bool = False) -> None:
         """Resize the reservation as soon as `size` bytes fit. This is the only way to wait for memory.
 
         Neither the reservation nor its task holds memory of this purpose meanwhile. So whoever holds some does not wait
         for more of it, and a purpose of which nothing is held is always granted. That rules out deadlocks.
+
+        Work that `is_resuming` has given up a reservation for bytes that it keeps. It goes first, so that nobody else
+        is admitted in its place.
         """
         if self.try_resize(size):
             return
@@ -343,7 +401,7 @@ class Reservation:
         task = asyncio.current_task()
         held = (other for other in self._budget._reservations if other._task is task)
         assert all(other._purpose is not self._purpose for other in held), "a task waits for memory that it holds"
-        await self._budget._enqueue(self, size)
+        await self._budget._enqueue(self, size, is_first=is_resuming)
 
     def affordable_bytes(self, wanted: int) -> int:
         """Return how many of `wanted` bytes to read. That gets less as memory gets short."""
@@ -356,3 +414,29 @@ class Reservation:
     def __exit__(self, *_: object) -> None:
         self._task = None
         self.resize(0)
+
+
+class CopyReservation:
+    """An asynchronous context manager within which a message of `size` bytes is copied for one topic, and stored.
+
+    Whatever fans a message out makes each copy in such a block, so the copies are made as fast as memory allows. Leave
+    the block before waiting for a retry.
+    """
+
+    __slots__ = ("_memory", "_size")
+
+    def __init__(self, budget: MemoryBudget, size: int) -> None:
+        self._memory = Reservation(budget, Purpose.COPIES) if size > UNCOUNTED_BYTES else None
+        self._size = COPIES * size
+
+    async def __aenter__(self) -> None:
+        if self._memory is not None:
+            try:
+                await self._memory.acquire(self._size)
+            except asyncio.CancelledError:
+                self._memory.release()  # it may have been granted just before
+                raise
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._memory is not None:
+            self._memory.release()

@@ -62,7 +62,7 @@ _Waiting = tuple["Flow", Callable[[], object], float]
 class Flow:
     """The work of one client connection."""
 
-    __slots__ = ("client", "held_back_since_s", "held_bytes", "lanes", "scheduler")
+    __slots__ = ("blocked_bytes", "client", "held_back_since_s", "held_bytes", "lanes", "scheduler")
 
     def __init__(self, scheduler: Scheduler, user: str, connection: str) -> None:
         self.scheduler = scheduler
@@ -70,6 +70,8 @@ class Flow:
         self.lanes: tuple[Lane[_Waiting], Lane[_Waiting]] = (Lane(WorkClass.RELEASING), Lane(WorkClass.NEW))
         self.held_bytes = 0
         """The memory that is reserved for this connection."""
+        self.blocked_bytes = 0
+        """The size of its requests that are among the ``BlockedWrites``."""
         self.held_back_since_s: float | None = None
         """The event loop time since which flow control has left the connection's socket unread, if it does."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import VirtualHost, name_in_same_vhost
@@ -21,11 +22,13 @@ from raftmq.protocols.amqp.declarations import (
     printable_header_name,
 )
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
+from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.protocols.amqp.queues.queue_interface import PublishTarget, Receipt
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirectory, split_destination
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
+from raftmq.protocols.amqp.transient.remote_client import RemoteQueue
 from raftmq.protocols.amqp.wire.errors import not_found
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.settings import DELAY_MS_MAX
@@ -61,6 +64,8 @@ class Route:
     """The AMQP names of the delayed exchanges that are reached through other exchanges, none of which delays."""
     undelayed_keys: frozenset[str] = frozenset()
     """If there are such exchanges, the targets that are also reached without passing one."""
+    outboxes: tuple[Outbox[Any], ...] = ()
+    """Where the message waits on its way to the targets that are not in this node's memory."""
 
     @property
     def starts_at_delayed_exchange(self) -> bool:
@@ -107,7 +112,7 @@ class OverflowDeadLetterTarget:
             receipt.complete_part(None if is_full and not nacks else target_receipt.error)
 
         receipt.left += 1
-        target_receipt = Receipt(on_receipt)
+        target_receipt = Receipt(on_receipt, blocked=lambda _: receipt.report_blocked())
         self._target.put(envelope, body, target_receipt, delay_ms)
         target_receipt.complete_part()
 
@@ -291,6 +296,11 @@ class Routes:
         fills_memory = any(isinstance(queue, MemoryQueue) for queue in queues.values())
         topics = self._context.cluster.image.topics
         deleted = tuple(key for key in queues if key in topics and was_deleted(topics[key], AMQP))
+        outboxes = (
+            queue.outbox if isinstance(queue, RemoteQueue) else queue
+            for queue in queues.values()
+            if not isinstance(queue, MemoryQueue)
+        )
         unstored = tuple(filter(self._queues.is_unstored, queues))
         return Route(
             targets,
@@ -300,6 +310,7 @@ class Routes:
             keys=tuple(queues),
             deleted_keys=deleted,
             unstored_keys=unstored,
+            outboxes=tuple(dict.fromkeys(outboxes)),
         )
 
     def with_overflow_policy(self, key: str, queue: PublishTarget) -> PublishTarget:

@@ -18,6 +18,7 @@ from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
+from raftmq.node.broker.security.quotas import FETCH_BYTES
 from raftmq.protocols.amqp.permissions import Permission, to_bind_private_queue
 from raftmq.protocols.amqp.queue_registry import is_generated_name
 from raftmq.protocols.amqp.shared_state import AmqpContext
@@ -190,17 +191,13 @@ class AmqpSession(ClientContext):
 
     # -- quotas ------------------------------------------------------------------------------------------------------
 
-    async def throttle_publish(self, size: int) -> None:
-        """Wait until the client's quota allows it to publish `size` bytes."""
-        await self.calls.quotas.wait_and_charge(self.quota_principal, rpc_methods.PRODUCE, size)
-
     def charge_delivery(self, size: int) -> float:
         """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
-        self.calls.quotas.charge_response(self.quota_principal, rpc_methods.RECEIVE, size)
+        self.charge_response(rpc_methods.RECEIVE, size)
         return self.calls.quotas.fetch_allowance(self.quota_principal)
 
-    async def wait_for_quota(self) -> None:
-        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE)
+    async def wait_for_delivery_quota(self) -> None:
+        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE, [FETCH_BYTES])
 
 
 async def _raise(error: RaftmqError) -> None:

@@ -62,6 +62,8 @@ class AmqpContext:
         self._memory_wait_lock = asyncio.Lock()
         self.bytes_in_memory = 0
         """The size of the messages in this node's transient queues."""
+        self.full_outboxes: set[object] = set()
+        """The outboxes whose publishers must wait. While there is none, a small message is not checked."""
         self.stall_reason = ""
         """The error that currently delays messages on their way to a queue, if there is one."""
         self._tasks = BackgroundTasks(
@@ -100,15 +102,14 @@ class AmqpContext:
     def exceeded_transaction_limit(self, size: int) -> int:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
         budget = self.calls.budget
-        most = self.limits.produce_memory_bytes
-        most = min(most, budget.allowed_bytes // 2) if budget.limit else most
+        most = min(self.limits.produce_memory_bytes, budget.allowed_bytes // 2)
         return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 
     @property
     def is_transient_memory_full(self) -> bool:
         """Whether this node's transient queues have reached their memory limit."""
         return self.bytes_in_memory >= self.limits.temporary_queue_bytes or (
-            self.bytes_in_memory > 0 and self.calls.budget.limit > 0 and self.calls.budget.is_tight
+            self.bytes_in_memory > 0 and self.calls.budget.is_tight
         )
 
     async def wait_for_queue_memory(self) -> None:

@@ -24,13 +24,15 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.net.interceptor import CallCounts, drop_tracebacks
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, is_budget_exhausted, pause, switch_work_class
+from raftmq.node.scheduling.transfers import Transfer
 from raftmq.protocols.connection_stats import TransportActivity
-from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler
+from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler, reject_oversized_produce
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed
 from raftmq.protocols.kafka.wire.errors import CloseConnection
-from raftmq.protocols.kafka.wire.frames import CHUNK_BYTES, FrameReader
+from raftmq.protocols.kafka.wire.frames import CHUNK_BYTES, FrameReader, ProduceTooLarge
+from raftmq.protocols.kafka.wire.oversized_produce import skim_produce
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, ConnectionRegistry, FrontEnd, peer_of
 from raftmq.protocols.log_limiter import LogLimiter
 from raftmq.protocols.sasl import OAUTHBEARER
@@ -141,7 +143,10 @@ class _Connection:
             "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
         )
         self._flow = session.flow = Flow(session.calls.scheduler, session.quota_principal, self.activity.label)
-        self._frame_reader = FrameReader(reader, server.budget, self._flow, lambda: server.request_bytes_max(session))
+        arrival = Transfer(self.activity.received_bytes, self.abort)
+        self._frame_reader = FrameReader(
+            reader, server.budget, self._flow, lambda: server.request_bytes_max(session), arrival
+        )
         self._in_flight: set[asyncio.Task[Encoded | None]] = set()
         self._has_only_produce_in_flight = False
         """Whether all requests in flight are Produce requests."""
@@ -189,6 +194,18 @@ class _Connection:
         _log.error("a kafka request failed with a bug", exc_info=problem)
 
     async def _read(self) -> None:
+        while True:
+            try:
+                return await self._read_requests()
+            except ProduceTooLarge as error:
+                if not self._session.is_admitted:
+                    raise
+                request = await skim_produce(self._frame_reader.read_some, error.size)
+                reason = f"{error} (the setting limits.kafka_request_bytes)"
+                await self._queue_response(asyncio.create_task(reject_oversized_produce(request, reason)))
+
+    async def _read_requests(self) -> None:
+        blocked_writes = self._session.calls.blocked_writes
         while (arrived := await self._frame_reader.next()) is not None:
             frame, memory = arrived
             if not self._unsent_response_count and frame.startswith(_FETCH):
@@ -198,6 +215,8 @@ class _Connection:
             del arrived, frame  # the next request may be a long time in coming
             if self._frame_reader.has_buffered_bytes and is_budget_exhausted():
                 await pause()
+            while self._in_flight and self._flow.blocked_bytes and blocked_writes.should_pause(self._flow):
+                await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
         await self._responses.put(None)
 
     async def _handle_fetch_inline(self, frame: bytes, memory: Reservation) -> None:
@@ -219,6 +238,9 @@ class _Connection:
         response = asyncio.create_task(self._flow.task(handling, work_class), name="kafka-request")
         self._in_flight.add(response)
         response.add_done_callback(partial(self._on_response_done, memory))
+        await self._queue_response(response)
+
+    async def _queue_response(self, response: asyncio.Task[Encoded | None]) -> None:
         self._unsent_response_count += 1
         try:
             await self._responses.put(response)
@@ -276,6 +298,7 @@ class _Connection:
             if self._writer.transport.get_write_buffer_size():
                 with Reservation(self._server.budget, Purpose.RESPONSES) as memory:
                     memory.resize(sum(map(len, data)) if isinstance(data, list) else len(data))
+                    memory.transfer = Transfer(self.activity.sent_bytes, self.abort)
                     await self._writer.drain()
         finally:
             if isinstance(data, list):

@@ -12,14 +12,17 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
+from raftmq.common import rpc_methods
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import Unauthenticated
 from raftmq.node.scheduling.scheduler import OVERLOADED_S, collect_wait_s
 from raftmq.protocols.kafka.fetch.repeated_fetch import KEPT_BYTES, LastFetchCache
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.api_keys import Api, ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed, skip_tags
-from raftmq.protocols.kafka.wire.errors import ErrorCode
+from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 from raftmq.protocols.kafka.wire.message_schemas import APIS
+from raftmq.protocols.kafka.wire.oversized_produce import OversizedProduce
 
 LONG_BYTES = 64 * 1024
 """Longer requests are decoded in a thread. Produce is not, because it needs little decoding and its order matters."""
@@ -31,7 +34,13 @@ SIGNING_IN = (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
 _BEFORE_LOGIN = frozenset({*SIGNING_IN, ApiKey.API_VERSIONS})
 THROTTLE_MS = 500
 """How long a client is asked to pause after its request has had to wait long for its turns."""
-_THROTTLED = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.SHARE_FETCH})
+THROTTLE_MAX_S = 10.0
+"""The longest pause that a client is asked for. Its other requests on the connection wait too."""
+_THROTTLED: dict[int, AnyMethod] = {
+    ApiKey.PRODUCE: rpc_methods.PRODUCE,
+    ApiKey.FETCH: rpc_methods.FETCH,
+    ApiKey.SHARE_FETCH: rpc_methods.RECEIVE,
+}
 _FETCH = ApiKey.FETCH
 _HEADER = struct.Struct(">hhih")
 _FRAME = struct.Struct(">ii")
@@ -115,6 +124,9 @@ class RequestHandler:
             return None
         if collect_wait_s() >= OVERLOADED_S and key in _THROTTLED:
             response = {**response, "throttle_time_ms": THROTTLE_MS}
+        elif session.is_subject_to_quota and key in _THROTTLED:
+            wait_s = session.calls.quotas.wait_s(session.quota_principal, _THROTTLED[key])
+            response = {**response, "throttle_time_ms": int(1000 * min(wait_s, THROTTLE_MAX_S))}
         return _frame_response(api, version, correlation, response, repeated)
 
     async def _handle_raw_sasl(self, message: bytes, session: KafkaSession) -> bytes:
@@ -126,6 +138,18 @@ class RequestHandler:
             raise Unauthenticated(response["error_message"])  # raw SASL has no error response
         data: bytes = response["auth_bytes"]
         return _SIZE.pack(len(data)) + data
+
+
+async def reject_oversized_produce(request: OversizedProduce, reason: str) -> Encoded:
+    """Return the response that fails every partition. Raises CloseConnection if the client wants no response."""
+    if not request.acks:
+        raise CloseConnection(reason)
+    error = {"error_code": ErrorCode.MESSAGE_TOO_LARGE, "error_message": reason}
+    topics = [
+        {"name": name, "partition_responses": [{"index": index, **error} for index in indexes]}
+        for name, indexes in request.partitions
+    ]
+    return _frame_response(APIS[ApiKey.PRODUCE], request.version, request.correlation, {"responses": topics})
 
 
 def _api_versions_response(code: ErrorCode) -> Mapping[str, Any]:

@@ -19,6 +19,7 @@ from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.scheduling.client_timeout import ClientTimeout
 from raftmq.node.scheduling.memory_budget import COPIES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
+from raftmq.node.scheduling.transfers import Transfer
 from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
 from raftmq.protocols.sqs.errors import SqsError
@@ -118,7 +119,9 @@ class SqsConnection(web.RequestHandler):
         await self._read_into(data, request, SMALL_BYTES)
         if len(data) > SMALL_BYTES:
             await self._request_memory.acquire(COPIES * (request.content_length or BODY_BYTES_MAX))
+            self._request_memory.transfer = Transfer(self.activity.received_bytes, self.abort)
             await self._read_into(data, request, BODY_BYTES_MAX)
+            self._request_memory.transfer = None
             if len(data) > BODY_BYTES_MAX:
                 raise _too_large_error()
             self._request_memory.resize(COPIES * len(data))
@@ -136,6 +139,7 @@ class SqsConnection(web.RequestHandler):
         try:
             with Reservation(self._context.calls.budget, Purpose.RESPONSES, self.flow) as memory:
                 memory.resize(size)
+                memory.transfer = Transfer(self.activity.sent_bytes, self.abort)
                 async with ClientTimeout(BODY_S, self.flow):
                     await response.prepare(request)
                     await response.write_eof()

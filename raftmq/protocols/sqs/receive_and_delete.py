@@ -109,9 +109,9 @@ async def _long_poll(
 def _release_messages(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
     """Release the messages that a cancelled long poll has leased, so that they become visible again.
 
-    The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
+    The leader normally does this, unless its response was already on the way from another node.
     """
-    if context.calls.quotas.active or not context.view.replicas.leads(queue.topic.partitions[0].group):
+    if not context.view.replicas.leads(queue.topic.partitions[0].group):
         release_undelivered_messages(context.calls, request, None)
 
 
@@ -123,6 +123,10 @@ async def _receive(
     began = loop.time()
     wait_ms = wait_s * 1000
     while True:
+        if wait_ms and session.is_subject_to_quota:
+            if not await session.wait_for_quota(rpc_methods.RECEIVE, wait_ms / 1000):
+                return _NOTHING
+            wait_ms = max(0, int((began + wait_s - loop.time()) * 1000))
         request.max_wait.FromMilliseconds(wait_ms)
         try:
             return await session.call(

@@ -230,8 +230,8 @@ DROPPED_RECORDS = _counter(
 MEMORY_USED = _gauge("memory_calls_bytes", "Memory used by requests, waiting batches and responses in flight.")
 MEMORY_ALLOWED = _gauge(
     "memory_calls_allowed_bytes",
-    "Share of raftmq_memory_capacity_bytes that calls in flight may use. Near it, reads shrink or wait. Calls are "
-    "rejected only if limits.memory_bytes is set.",
+    "Share of raftmq_memory_capacity_bytes that calls in flight may use. Near it, reads shrink or wait, and calls "
+    "are rejected.",
 )
 MEMORY_CAPACITY = _gauge(
     "memory_capacity_bytes",
@@ -240,7 +240,8 @@ MEMORY_CAPACITY = _gauge(
 )
 MEMORY_BY_PURPOSE = _gauge(
     "memory_bytes",
-    "Memory by purpose: requests, publishes (AMQP and SQS), transactions (AMQP), reads (for queues), responses, "
+    "Memory by purpose: requests, publishes (AMQP and SQS), copies (of messages that fan out), blocked (AMQP messages "
+    "that wait for a queue), transactions (AMQP), reads (for queues), responses, "
     "sessions (of Kafka consumers), "
     "waiting_entries (for a disk or a quorum), tail_cache, queue_cache, tier_cache or state.",
     "purpose",

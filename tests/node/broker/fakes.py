@@ -44,6 +44,7 @@ from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.replica import Replica
+from raftmq.node.scheduling.blocked_writes import BlockedWrites
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.settings import TopicSettings
@@ -155,7 +156,8 @@ class FakeHost(FakeReplicas):
         self.me = NodeId(me)
         self.leaders: dict[GroupId, NodeId] = {GroupId(g): NodeId(n) for g, n in leaders.items()}
         self.replicas: Any = self
-        self.budget = MemoryBudget(0)
+        self.budget = MemoryBudget()
+        self.blocked_writes = BlockedWrites(self.budget)
         self.scheduler = Scheduler()
         self.logs: dict[GroupId, list[BatchRow]] = {}
         self.group_start = Offset(0)

@@ -19,6 +19,6 @@ async def test_acl_listing_omits_rules_on_exchange_bindings_unless_include_bindi
     view.image = MetadataImage().replay(RulesSet(rules))
     view.controller = Mock(image=view.image)
     view.controller_header.return_value = None
-    service = AccessService(view, Mock(), None, bytes)
+    service = AccessService(view, Mock(), None, bytes, 1)
     for request, expected in ((ListRulesRequest(), kinds[:1]), (ListRulesRequest(include_bindings=True), kinds)):
         assert [rule.resource for rule in (await service.list_rules(request, Mock())).rules] == expected

@@ -25,6 +25,7 @@ from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetterCopier
 from raftmq.node.queues.peek import PeekedRecord, PeekRequest
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -54,6 +55,7 @@ class Node:
         self.image = SimpleNamespace(topics={"orders": topic}, queue_groups=self.groups, cluster_version=PARKINGS_NAMED)
         self.image.exchanges, self.image.partition = {}, lambda _: (topic, partition)
         self.image.users = NO_USERS
+        self.budget = MemoryBudget()
         self.parked = parked
         self.copied_before: list[PeekedRecord] = []
         self.refused: set[bytes] = set()

@@ -16,6 +16,7 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.node import wiring
 from raftmq.node.broker.queues.dead_letters import DeadLetterCopier
 from raftmq.node.queues.request_types import SettleKind
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
 from tests.node.controller.nodes import formed
@@ -32,6 +33,7 @@ class ManualCopyCluster(Queue):
 
     def __init__(self) -> None:
         super().__init__()
+        self.budget = MemoryBudget()
         self.requests: list[broker_pb2.ProduceRequest] = []
         self.meanwhile: Meanwhile | None = None
         """Happens once, while a copy is on its way."""

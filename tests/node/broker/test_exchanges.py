@@ -317,15 +317,12 @@ async def test_publish_fails_on_a_node_with_stale_metadata(node: Node) -> None:
     assert node.host.produced == []
 
 
-async def test_publish_fan_out_is_limited_in_topics_records_and_bytes(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_publish_fan_out_is_limited_in_topics_and_records(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     set_up_exchanges(node)
     request = Publish(exchange="events", routing_key="a.b", records=[RECORD])
     for name, limit, error in (
         ("TOPICS_MAX", 1, PreconditionFailed),
         ("RECORDS_MAX", 1, MessageTooLarge),
-        ("BYTES_MAX", 2 * request.ByteSize() - 1, MessageTooLarge),
     ):
         with monkeypatch.context() as patched:
             patched.setattr(f"raftmq.node.broker.publish.{name}", limit)

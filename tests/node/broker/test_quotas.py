@@ -22,8 +22,15 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeDeclared, ExchangeKi
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet
 from raftmq.errors import InvalidArgument, Outcome, QuotaExceeded
 from raftmq.node.broker.security import quotas as quotas_module
-from raftmq.node.broker.security.quotas import Quotas, QuotaTokenBucket, client_name_for_host, quota_client_name
+from raftmq.node.broker.security.quotas import (
+    Quotas,
+    QuotaTokenBucket,
+    StreamAllowance,
+    client_name_for_host,
+    quota_client_name,
+)
 from raftmq.node.controller.controller import Controller
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeCluster, image_of
@@ -281,12 +288,17 @@ async def test_queue_consumer_stream_is_delayed_while_its_client_is_over_the_req
     assert setting.quotas.delayed == {"requests_per_s": 1}
 
 
-async def test_fetch_quota_delays_deliveries_but_not_a_workers_acks() -> None:
+async def test_quotas_of_bytes_delay_deliveries_but_not_a_workers_acks() -> None:
     """Otherwise the leases of a large response would expire before their acknowledgements are read."""
     setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=300, produce_bytes_per_s=300))
     setting.quotas.charge_response("app", WORK, 1_000)
-    await setting.quotas.wait_and_charge("app", WORK, 50)
-    waiting = asyncio.create_task(setting.quotas.wait_for_quota("app", WORK))
+    setting.quotas.charge_request("app", WORK, 1_000)
+
+    async def acknowledgements() -> AsyncIterator[bytes]:
+        yield b"ack"
+
+    assert await anext(setting.quotas.throttle_stream(acknowledgements(), "app", WORK)) == b"ack"
+    waiting = asyncio.create_task(StreamAllowance(setting.quotas, MemoryBudget(), "app", WORK).wait_to_read())
     await asyncio.sleep(0)
     assert not waiting.done()
     assert setting.quotas.delayed == {"fetch_bytes_per_s": 1}

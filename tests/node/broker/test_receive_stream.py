@@ -96,7 +96,7 @@ async def workers(queue: Queue) -> AsyncIterator[list[Worker]]:
     async with running(1, 2) as nodes:
         for node in nodes:
             node.cluster.image = node.cluster.image.replay(QueueGroupSet(1, 1, "billing", QueueSettings()))
-            cast(Any, node.host).budget = MemoryBudget(0)
+            cast(Any, node.host).budget = MemoryBudget()
         workers = [Worker(node) for node in nodes]
         yield workers
         for worker in workers:

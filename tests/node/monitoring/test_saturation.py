@@ -67,7 +67,7 @@ def with_saturated_node(*users: UserLoad) -> ClusterSnapshot:
 
 async def test_cpu_saturated_node_names_its_three_heaviest_users() -> None:
     scheduler = Scheduler(lambda: 100.0)
-    budget = MemoryBudget(0)
+    budget = MemoryBudget()
     reserve(budget, scheduler, "billing", MB)
     reserve(budget, scheduler, "idle", 9 * MB)
     costs_s = {
@@ -92,12 +92,12 @@ async def test_cpu_saturated_node_names_its_three_heaviest_users() -> None:
 async def test_saturation_report_omits_users_with_negligible_load() -> None:
     scheduler = Scheduler(lambda: 100.0)
     overload(scheduler, {("replay", "kafka a:1"): 1.0, ("operator", "grpc b:1"): 0.001})
-    assert [one.user for one in report(scheduler, MemoryBudget(0)).users] == ["replay"]
+    assert [one.user for one in report(scheduler, MemoryBudget()).users] == ["replay"]
 
 
 async def test_node_is_not_reported_as_overloaded_after_one_slow_request_or_once_the_load_has_gone() -> None:
     scheduler = Scheduler(lambda: 100.0)
-    budget = MemoryBudget(0)
+    budget = MemoryBudget()
     scheduler.history.add(100.0, Client("replay", "kafka a:1"), WorkClass.NEW, 5.0, 1.0)
     assert describe_saturation(scheduler, budget) is None
     overload(scheduler, {("replay", "kafka a:1"): 1.0})
@@ -132,7 +132,7 @@ async def test_long_wait_for_memory_marks_a_node_as_overloaded_and_ranks_its_use
 async def test_saturation_report_sanitizes_and_truncates_user_names(name: str) -> None:
     scheduler = Scheduler(lambda: 100.0)
     overload(scheduler, {(name, name): 1.0})
-    [user] = report(scheduler, MemoryBudget(0)).users
+    [user] = report(scheduler, MemoryBudget()).users
     assert user.user == user.busiest_connection
     assert user.user.isprintable()
     assert len(user.user) <= NAME_MAX
@@ -243,14 +243,13 @@ def test_metrics_report_memory_use_by_purpose_and_total_capacity_when_no_memory_
         budget.others = lambda: 22
         budget.take(33, Purpose.SESSIONS)
         found = {sample.labels["purpose"]: sample.value for sample in samples(cluster, 1, metrics.MEMORY_BY_PURPOSE)}
-        unused = ["requests", "publishes", "transactions", "reads", "responses", "queue_cache"]
+        unused = ["requests", "publishes", "copies", "blocked", "transactions", "reads", "responses", "queue_cache"]
         assert found == dict.fromkeys(unused, 0) | {
             "state": 11,
             "waiting_entries": 22,
             "sessions": 33,
             "tail_cache": node_core.replicas.tails.total,
         }
-        assert not budget.limit
         assert read(cluster, 1, metrics.MEMORY_CAPACITY) == read(cluster, 1, metrics.MEMORY_ALLOWED) == 100 * MB
 
 
@@ -268,7 +267,7 @@ async def test_no_quota_is_advised_when_other_programs_take_the_cpu() -> None:
     for step in [wait_for_a_core] * 10 + [done.set]:
         flow.defer(step, WorkClass.NEW)
     await done.wait()
-    found = report(scheduler, MemoryBudget(0))
+    found = report(scheduler, MemoryBudget())
     assert found.cpu_wait_ms
     assert not found.users
     assert "raftmq quota" not in str(health(with_saturated_node(*found.users)))

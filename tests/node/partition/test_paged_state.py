@@ -180,10 +180,10 @@ def test_memory_pressure_rejects_new_message_ids_until_old_ones_expire(
     cluster.send_ids(range(1_000))
     budget = cluster.host(lead).budget
     cluster.until(lambda: budget.state_bytes == cluster.machine.memory_bytes > 0 and cluster.machine.is_paged)
-    budget.limit = 4 * budget.state_bytes - 4
-    budget.observe(budget.limit // 2)
+    budget.capacity = 4 * budget.state_bytes - 4
+    budget.observe(budget.capacity // 2)
     assert not budget.is_full, "the process has room"
-    budget.observe(budget.limit)
+    budget.observe(budget.capacity)
 
     with pytest.raises(MemoryPressure) as rejected:
         cluster.send_ids(range(999, 1_001))
@@ -193,7 +193,7 @@ def test_memory_pressure_rejects_new_message_ids_until_old_ones_expire(
 
     monkeypatch.setattr(log_maintenance, "is_checkpoint_due", lambda *_, **__: False)
     cluster.until(lambda: budget.state_bytes == 0, 10)
-    budget.observe(budget.limit)
+    budget.observe(budget.capacity)
     assert cluster.send_ids(range(1_000, 1_001)).base_offset == 1_001
 
 
@@ -211,15 +211,15 @@ def test_memory_pressure_rejects_new_producers_and_writes_to_a_queue_with_many_o
         for producer in range(1, 60):
             send(producer)
         cluster.until(lambda: host.budget.state_bytes == cluster.machine.memory_bytes)
-        host.budget.limit = host.budget.state_bytes
-        host.budget.observe(host.budget.limit)
+        host.budget.capacity = host.budget.state_bytes
+        host.budget.observe(host.budget.capacity)
         with pytest.raises(MemoryPressure):
             send(60)
         send(1, sequence=1)
 
         host.budget.observe(0)
         cluster.send_keys(512)
-        host.budget.observe(host.budget.limit)
+        host.budget.observe(host.budget.capacity)
         with pytest.raises(MemoryPressure):
             send(1, sequence=2)
 

@@ -42,7 +42,7 @@ class GrpcCrowd:
     async def consume(self, handle):
         async with self.client.queue(self.name, "workers", prefetch=4) as worker:
             async for message in worker:
-                handle(message.value)
+                await handle(message.value)
                 await message.ack()
 
     async def take_and_freeze(self, stack: AsyncExitStack):
@@ -70,7 +70,7 @@ class AmqpCrowd(GrpcCrowd):
             await amqp.consume(self.name, 4)
             while True:
                 message = await amqp.delivery()
-                handle(message.body)
+                await handle(message.body)
                 amqp.send(Basic.Ack(message.tag))
 
     async def take_and_freeze(self, stack):
@@ -115,7 +115,7 @@ class SqsCrowd(GrpcCrowd):
         async with self.cluster.sqs(1) as sqs:
             while True:
                 for message in await retry_throttled(sqs.receive, self.name, most=4, wait=20):
-                    handle(message["Body"].encode())
+                    await handle(message["Body"].encode())
                     await retry_throttled(sqs.delete, self.name, message)
 
     async def take_and_freeze(self, stack):
@@ -170,7 +170,7 @@ class KafkaCrowd(GrpcCrowd):
             while True:
                 # A fetch that a pause of the node has outlasted gets this error, which Kafka's clients retry.
                 for record in await member.fetch(4, [ErrorCode.NOT_LEADER_OR_FOLLOWER], max_wait_ms=5_000):
-                    handle(record.value)
+                    await handle(record.value)
                     await member.acknowledge(record.offset, 1)
 
     async def take_and_freeze(self, stack):

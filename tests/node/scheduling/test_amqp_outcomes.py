@@ -29,7 +29,7 @@ def cluster():
 @pytest.fixture
 def budget(cluster):
     budget = cluster.sim.node_cores[0].local_partitions.budget
-    budget.limit = budget.capacity = 8 * MB
+    budget.capacity = 8 * MB
     return budget
 
 

@@ -34,7 +34,6 @@ class Workload:
             for publisher in range(publishers)
         ]
         self.capacity = rng.choice((4, 16, 64)) * MB
-        self.has_limit = rng.random() < 0.7
         self.quota = rng.choice((0, 0, 4 * MB))
         longest_s = 8 if self.nodes == 1 else 1  # A longer pause would move the leaderships.
         self.pauses = [(rng.uniform(0, 2), rng.uniform(0.2, longest_s)) for _ in range(rng.randint(0, 4))]
@@ -51,6 +50,13 @@ async def run(cluster, workload):
     """Return when everything has been delivered, with the time that the dead consumer has kept its message."""
     missing = {body for bodies in workload.bodies for body in bodies}
     returned_at = []
+
+    async def tick_off(body):
+        missing.discard(body)
+
+    async def note_return(_body):
+        returned_at.append(now())
+
     async with cluster.grpc() as client, AsyncExitStack() as frozen:
         busy, quiet = (CROWDS[workload.protocol](cluster, client, name) for name in ("busy", "quiet"))
         await busy.create()
@@ -61,8 +67,8 @@ async def run(cluster, workload):
         await quiet.take_and_freeze(frozen)
         frozen_at = now()
         async with asyncio.TaskGroup() as tasks:
-            consumers = [tasks.create_task(busy.consume(missing.discard)) for _ in range(workload.consumers)]
-            consumers.append(tasks.create_task(quiet.consume(lambda _: returned_at.append(now()))))
+            consumers = [tasks.create_task(busy.consume(tick_off)) for _ in range(workload.consumers)]
+            consumers.append(tasks.create_task(quiet.consume(note_return)))
             tasks.create_task(workload.pause_node(cluster.sim.nodes[1].process))
             await asyncio.gather(*map(busy.publish, workload.bodies))
             while missing or not returned_at:  # noqa: ASYNC110  the time is virtual
@@ -80,7 +86,6 @@ def test_live_clients_get_on_and_a_dead_one_loses_its_message(seed):
         budgets = [node.local_partitions.budget for node in cluster.sim.node_cores]
         for budget in budgets:
             budget.capacity = workload.capacity
-            budget.limit = workload.capacity if workload.has_limit else 0
         for node in cluster.sim.node_cores:
             node.dispatcher.quotas._now = now
         kept_s = cluster.run(run(cluster, workload), limit_s=200)

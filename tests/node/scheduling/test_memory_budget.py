@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.errors import MemoryPressure, Outcome
-from raftmq.node.scheduling.memory_budget import LEAST_SHARE, SMALL_BYTES, MemoryBudget
+from raftmq.node.scheduling.memory_budget import LEAST_SHARE, MARGIN_SHARE, SMALL_BYTES, MemoryBudget
 from raftmq.node.scheduling.memory_watch import MemoryWatch, resident_bytes
 from tests.clock import LoopClock
 
@@ -22,9 +22,10 @@ def test_memory_budget_rejects_calls_sooner_when_the_resident_set_size_is_high()
     budget.take(10 * MIB)
     budget.observe(70 * MIB)
     assert (budget.used_bytes, budget.allowed_bytes) == (10 * MIB, 40 * MIB)
-    budget.check(30 * MIB)
+    room = 30 * MIB - budget.capacity // MARGIN_SHARE
+    budget.check(room)
     with pytest.raises(MemoryPressure) as refused:
-        budget.check(30 * MIB + 1)
+        budget.check(room + 1)
     assert refused.value.outcome is Outcome.NOT_APPLIED
     assert refused.value.retriable
     assert refused.value.retry_after_ms > 0
@@ -42,7 +43,7 @@ def test_memory_budget_counts_bytes_held_by_other_components_when_admitting_a_re
 
 
 def test_memory_budget_without_a_limit_rejects_nothing() -> None:
-    budget = MemoryBudget(0)
+    budget = MemoryBudget()
     budget.take(1 << 50)
     budget.observe(1 << 50)
     assert not budget.is_tight

@@ -133,7 +133,7 @@ def test_only_a_few_delayed_sqs_requests_are_throttled_each_second(cluster: Fron
 
 def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cluster: FrontEndCluster) -> None:
     budget = cluster.sim.node_cores[0].local_partitions.budget
-    budget.limit = budget.capacity = 16 * MB
+    budget.capacity = 16 * MB
     body = bytes(100_000)
 
     async def publish() -> None:
@@ -160,7 +160,7 @@ def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cl
 
 def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(cluster: FrontEndCluster) -> None:
     budget = cluster.sim.node_cores[0].local_partitions.budget
-    budget.limit = budget.capacity = 16 * MB
+    budget.capacity = 16 * MB
 
     async def publish() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:

@@ -18,7 +18,7 @@ CAPACITY = 512 * MB
 
 def unlimited() -> MemoryBudget:
     """Return the budget of a node that has no configured limit, on a machine with `CAPACITY` bytes."""
-    budget = MemoryBudget(0)
+    budget = MemoryBudget()
     budget.capacity = CAPACITY
     budget.observe(100 * MB)
     return budget
@@ -45,14 +45,6 @@ def test_memory_budget_reduces_the_fetch_size_only_for_a_user_who_used_up_their_
     fill(budget, "ann")
     assert 0 < reservation(budget, "ann").affordable_bytes(8 * MB) <= SMALL_BYTES
     assert reservation(budget, "bob").affordable_bytes(8 * MB) == 8 * MB
-
-
-def test_memory_budget_without_a_configured_limit_delays_requests_but_rejects_none() -> None:
-    budget = unlimited()
-    budget.take(2 * CAPACITY)
-    budget.check(MB)
-    assert not budget.refused
-    assert not reservation(budget, "ann", Purpose.REQUESTS).fits(MB)
 
 
 def test_each_connection_always_gets_one_small_memory_reservation() -> None:

@@ -77,7 +77,7 @@ async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_anoth
 
 
 async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concurrently() -> None:
-    contexts, reading = await started(RequestReceiver(LARGEST, 10, MemoryBudget(0)), 99)
+    contexts, reading = await started(RequestReceiver(LARGEST, 10, MemoryBudget()), 99)
     assert all(context.is_asked_for for context in contexts)
     for context in contexts:
         context.data.set_result(b"")

@@ -58,7 +58,7 @@ async def listening(
         handlers,
         max_request_bytes=16 * MIB,
         connections_max=1,
-        budget=budget or MemoryBudget(0),
+        budget=budget or MemoryBudget(),
         counts=CallCounts(),
         check=check or AsyncMock(),
     )
@@ -205,7 +205,7 @@ async def test_idle_connection_does_not_keep_its_last_response(monkeypatch) -> N
 @pytest.mark.parametrize("key", [ApiKey.FETCH, ApiKey.API_VERSIONS])
 @pytest.mark.parametrize("is_read", [True, False])
 async def test_large_response_is_emptied_when_its_memory_is_released(monkeypatch, key, is_read) -> None:
-    budget = MemoryBudget(0)
+    budget = MemoryBudget()
     response = [framed(bytes(32 * MIB))]
     monkeypatch.setattr(RequestHandler, "handle", AsyncMock(return_value=response))
     async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
@@ -228,7 +228,7 @@ async def test_shutdown_with_an_open_kafka_connection_logs_no_error(caplog: pyte
             {},
             max_request_bytes=MIB,
             connections_max=1,
-            budget=MemoryBudget(0),
+            budget=MemoryBudget(),
             counts=CallCounts(),
             check=AsyncMock(),
         )
@@ -292,7 +292,7 @@ def test_a_response_to_a_closed_connection_is_not_logged_as_a_bug() -> None:
             {},
             max_request_bytes=MIB,
             connections_max=1,
-            budget=MemoryBudget(0),
+            budget=MemoryBudget(),
             counts=CallCounts(),
             check=AsyncMock(),
         )

@@ -130,9 +130,9 @@ def _limits() -> dict[str, list[Row]]:
             ("Exchanges", f"{exchanges.EXCHANGES_MAX:,}"),
             ("Bindings", f"{exchanges.BINDINGS_TOTAL_MAX:,}, and {exchanges.BINDINGS_MAX:,} per exchange"),
             ("Size of a routing key", _size(exchanges.ROUTING_KEY_BYTES_MAX)),
-            ("Words in a binding's pattern", f"{exchanges.PATTERN_WORDS_MAX}"),
+            ("Words in a binding's pattern", f"{exchanges.PATTERN_WORDS_MAX}, except over AMQP"),
             ("Headers in a binding", f"{exchanges.HEADERS_MAX}"),
-            ("Topics that one publish reaches", f"{ROUTED_TOPICS_MAX:,}"),
+            ("Topics that one publish reaches", f"{ROUTED_TOPICS_MAX:,}, except over AMQP"),
         ],
         "Security": [
             ("Users with a password", f"{users.USERS_MAX:,}"),

@@ -21,7 +21,7 @@ from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.records.record_mapping import serialize_record
+from raftmq.protocols.amqp.records.record_mapping import record_parts
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.v1 import types_pb2
@@ -40,7 +40,7 @@ def record_of(delivery: SourceDelivery, queue: Declaration | None, now_ms: int) 
     format, which clusters of every version can read. Raises AmqpError.
     """
     envelope = Envelope(delivery.route, delivery.properties)
-    (record,) = types_pb2.RecordSet.FromString(serialize_record(envelope, b"", is_legacy=True)).records
+    (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(envelope, b"", is_legacy=True))).records
     return NewRecord(
         delivery.body,
         headers=[(header.name, header.value) for header in record.headers],

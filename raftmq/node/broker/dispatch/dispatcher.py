@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from random import Random
 from typing import Any, cast
@@ -95,6 +96,7 @@ class CallDispatcher:
         self.streams: Mapping[str, StreamHandler] = {}
         self._replicas = replicas
         self._local_partitions = local_partitions
+        self.blocked_writes = local_partitions.blocked_writes
         self._controller = controller
         self._forwarder = forwarder
         self._forwarded_responses = ForwardedResponses(local_partitions.budget)
@@ -135,17 +137,21 @@ class CallDispatcher:
         *,
         forwarded: bool = False,
         activity: ClientActivity | None = None,
+        quota_principal: str = "",
     ) -> bytes:
         """Parse the serialized request `data` for the method `name`, and return the response.
 
         `remaining_ms` is the caller's remaining time, or None without a deadline. `forwarded` marks a call from another
-        node, and `activity` is that of the client's connection. Raises RaftmqError; any other exception is a bug.
+        node, and `activity` is that of the client's connection. A read is limited to the allowance of
+        `quota_principal`. Raises RaftmqError; any other exception is a bug.
         """
         entry = self.methods.get(name)
         if entry is None:
             raise Unimplemented(f"this node has no method {name[:100]}")
         method = entry.method
         request = parse_request(method.request, data)
+        if method.fetches and quota_principal and self.quotas.limit_read(quota_principal, request):
+            data = request.SerializeToString()
         context = CallContext.for_new_call(time_budget_ms(remaining_ms), caller, forwarded=forwarded)
         if context.remaining_ms == 0:
             raise DeadlineExceeded(
@@ -214,9 +220,16 @@ class CallDispatcher:
                 if self.has_lost_quorum(target.group):  # the client may find it through another node
                     raise self._no_leader_error(target.group) from None
                 retry = retry or self.new_leader_retry(context)
-                await retry.back_off_or_raise(error)
+                with self._waiting_write(target.group, request.ByteSize() if method.produces else 0, error.message):
+                    await retry.back_off_or_raise(error)
                 if target.reroute is not None:
                     responders = target.reroute()
+
+    def _waiting_write(self, group: GroupId, size: int, reason: str) -> AbstractContextManager[None]:
+        """Count a request while it waits for a leader. Raises MemoryPressure if too many do."""
+        if not self.blocked_writes.has_room(group, size):
+            self.budget.reject(f"too many requests already wait for a leader: {reason}")
+        return self.blocked_writes.hold(group, size)
 
     async def _fan_out(
         self, method: AnyMethod, plan: FanOut, context: CallContext, retry: LeaderRetry | None = None
@@ -248,7 +261,9 @@ class CallDispatcher:
             leaderless=partial(self._no_leader_error, target.group),
         )
         body = request.SerializeToString() if target.amended or data is None else data
-        answer = await self._forward_to(node, method, body, context, target.group)
+        is_blocked = method.produces and self._replicas.has_lost(node, SILENT_AFTER_MS)
+        with self._waiting_write(target.group, len(body), f"node {node} is silent") if is_blocked else nullcontext():
+            answer = await self._forward_to(node, method, body, context, target.group)
         if method.catches_up:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer

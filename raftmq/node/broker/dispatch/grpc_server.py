@@ -40,10 +40,12 @@ from raftmq.node.net.interceptor import (
 )
 from raftmq.node.net.listener_info import KEEPALIVE_MS
 from raftmq.node.net.rejection_limit import RejectionLimit
-from raftmq.node.net.request_admission import UNREAD_BYTES
+from raftmq.node.net.request_admission import unread_bytes
+from raftmq.node.net.tcp_progress import GrpcSockets
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import add_wait_s
+from raftmq.node.scheduling.transfers import Transfer
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
 _SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -109,6 +111,8 @@ class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it
 
 _client: ContextVar[ClientIdentity] = ContextVar("client")
 """The client of the current call."""
+REQUEST_COPIES = 2
+"""The request of a unary call is in memory as bytes, and as a message."""
 RESPONSE_COPIES = 2
 """An unsent response is in memory as bytes, and in gRPC's buffer."""
 IDLE_MS = 600_000
@@ -120,14 +124,13 @@ EXTRA_BYTES = {path: method.extra_bytes for path, method in rpc_methods.BY_PATH.
 
 
 def server_options(
-    max_message_bytes: int, max_connections: int, *, has_memory_limit: bool = False, keepalive_ms: int = KEEPALIVE_MS
+    max_message_bytes: int, max_connections: int, memory_bytes: int, keepalive_ms: int = KEEPALIVE_MS
 ) -> tuple[tuple[str, int], ...]:
     """Return the gRPC server options for clients, which may be remote and untrusted."""
-    # By default gRPC probes the bandwidth-delay product and buffers megabytes, which speeds up distant streaming
-    # clients.
-    unread = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", UNREAD_BYTES))
     return (
-        *(unread if has_memory_limit else ()),
+        # By default gRPC probes the bandwidth-delay product, and buffers megabytes for each call.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", unread_bytes(memory_bytes)),
         # Each connection takes a file descriptor, and storage needs some too. Excess connections are refused.
         ("grpc.max_allowed_incoming_connections", max_connections),
         # Closing idle connections frees slots. The client reconnects transparently on its next call.
@@ -196,7 +199,7 @@ class ClientServer:
         self._dispatcher = dispatcher
         self._limits = CallLimits(max_message_bytes, max_concurrent_calls, extra_bytes=EXTRA_BYTES)
         self._max_connections = max_connections
-        self._memory_budget = MemoryBudget(0) if budget is None else budget
+        self._memory_budget = MemoryBudget() if budget is None else budget
         self._interceptor = CallInterceptor(
             self.counts, self._limits, self._identify_caller, self._memory_budget, dispatcher.scheduler
         )
@@ -206,6 +209,7 @@ class ClientServer:
         self._service_names = tuple(service.full_name for service in services())
         self._health = HealthService(self._service_names, dispatcher.connections)
         self._server: aio.Server | None = None
+        self._sockets = GrpcSockets()
 
     async def start(self) -> int:
         """Start listening and return the port. Raises OSError if the address is in use or not local."""
@@ -214,7 +218,7 @@ class ClientServer:
             options=server_options(
                 self._limits.message_bytes,
                 self._max_connections,
-                has_memory_limit=self._memory_budget.limit > 0,
+                self._memory_budget.capacity,
                 keepalive_ms=self._keepalive_ms,
             ),
             maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
@@ -292,19 +296,20 @@ class ClientServer:
         async def call(request: bytes, context: Context) -> bytes:
             client = _client.get()
             if not method.free:
-                budget.check(len(request))
+                budget.check(REQUEST_COPIES * len(request))
             if dispatcher.quotas.active:
                 dispatcher.quotas.admit(client.quota, method, len(request))
             with (
                 dispatcher.connections.track_grpc_call(context, client) as activity,
                 Reservation(budget, Purpose.REQUESTS, activity.flow) as memory,
             ):
-                memory.resize(len(request))
+                memory.resize(REQUEST_COPIES * len(request))
                 response = await activity.flow.run(self._serve_unary(method, request, context, activity), work_class)
             if len(response) > UNCOUNTED_BYTES:
                 # gRPC keeps the response in memory until the client has read it, however long that takes.
                 unsent = Reservation(budget, Purpose.RESPONSES, activity.flow)
                 unsent.resize(RESPONSE_COPIES * len(response))
+                unsent.transfer = self._transfer_to(context.peer())
                 context.add_done_callback(cast(Any, lambda _: unsent.release()))
             return response
 
@@ -313,6 +318,9 @@ class ClientServer:
             if self._advertised_address_of is None
             else with_listener_addresses(method, call, self._advertised_address_of)
         )
+
+    def _transfer_to(self, peer: str) -> Transfer:
+        return Transfer(partial(self._sockets.sent_steps, peer), partial(self._sockets.shut_down, peer))
 
     async def _serve_unary(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
         """Serve a unary call that has got its first turn."""
@@ -343,7 +351,10 @@ class ClientServer:
     ) -> Awaitable[bytes]:
         remaining_s = context.time_remaining()
         remaining_ms = None if remaining_s is None else remaining_s * 1000
-        return self._dispatcher.serve(method.path, request, remaining_ms, _client.get().caller, activity=activity)
+        client = _client.get()
+        return self._dispatcher.serve(
+            method.path, request, remaining_ms, client.caller, activity=activity, quota_principal=client.quota
+        )
 
     def _streaming_handler(self, entry: StreamHandler) -> Behaviour:
         method = entry.method
@@ -366,9 +377,8 @@ class ClientServer:
                 else:
                     with Reservation(budget, Purpose.RESPONSES) as memory:
                         memory.resize((RESPONSE_COPIES + 1) * len(response))  # the caller still has the message
+                        memory.transfer = self._transfer_to(context.peer())
                         await context.write(response)
-                if quotas.active:
-                    await quotas.wait_for_quota(quota_principal, method)
 
             if not entry.refuses:
                 requests = quotas.throttle_stream(requests, quota_principal, method)

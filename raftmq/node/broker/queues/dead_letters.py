@@ -37,8 +37,10 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.dead_letter_copies import CopyBuilder
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
+from raftmq.node.net.interceptor import drop_tracebacks
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.peek import PeekedRecord, PeekRequest, peek, routed_dead_letters
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.node.scheduling.scheduler import pause
 
 INTERVAL_S = 1.0
@@ -264,12 +266,15 @@ class DeadLetterCopier:
         self, group: QueueGroupRecord, copies: CopyBuilder, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
         """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
-        for request in copies.requests(name, self._view.image.topics.get(name), run):
-            try:
-                await self._dispatcher.call(rpc_methods.PRODUCE, request, CallContext.for_new_call(self.limit_ms, NODE))
-            except RaftmqError as error:
-                self._log_failure(group, error)
-                return error
+        try:
+            async with CopyReservation(self._dispatcher.budget, sum(letter.record.ByteSize() for letter in run)):
+                for request in copies.requests(name, self._view.image.topics.get(name), run):
+                    context = CallContext.for_new_call(self.limit_ms, NODE)
+                    await self._dispatcher.call(rpc_methods.PRODUCE, request, context)
+        except RaftmqError as error:
+            self._log_failure(group, error)
+            drop_tracebacks(error)
+            return error
         return None
 
     def _log_failure(self, group: QueueGroupRecord, error: RaftmqError) -> None:

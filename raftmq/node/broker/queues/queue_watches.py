@@ -23,7 +23,7 @@ MARGIN_MS = 5_000
 
 class QueueWatches(PartitionWatches):
     def __init__(self, view: MetadataView, forwarder: Forwarder) -> None:
-        super().__init__(view.replicas)
+        super().__init__(view.replicas, view.local_partitions.scheduler)
         self._view = view
         self._forwarder = forwarder
         self.peer_methods = WATCH_QUEUE.handled_by(self._wait_until_not_idle)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -519,4 +520,7 @@ def _call_time_limit_ms(request: queue_pb2.ReceiveRequest) -> int:
 
 def lease_ms_of(request: queue_pb2.ReceiveRequest | queue_pb2.ExtendRequest, default: int) -> int:
     may_end = isinstance(request, queue_pb2.ExtendRequest) and request.alone
-    return read_duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=LEASE_MS_MAX)
+    lease_ms = read_duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=sys.maxsize)
+    if lease_ms > LEASE_MS_MAX:
+        raise InvalidArgument(f"the duration must be at most {LEASE_MS_MAX} ms, but is {lease_ms} ms", field="lease")
+    return lease_ms

@@ -51,6 +51,8 @@ class ReceiveCalls:
         context = CallContext.for_new_call(time_budget_ms(request.receive_timeout_ms), stream.caller)
         async with self._in_flight_call_lock:
             await stream.check_caller()
+            stream.allowance.check_read()
+            stream.allowance.limit_read(request.subscription)
             response = queue_pb2.WorkResponse()
             response.messages.CopyFrom(await self._dispatcher.call(rpc_methods.RECEIVE, request.subscription, context))
             await stream.send(response)

@@ -41,6 +41,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.protocol_queue_names import declared_name
 from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 from raftmq.v1.groups_pb2 import ListConsumerGroupsRequest, ListConsumerGroupsResponse
 
@@ -182,13 +183,8 @@ class _RedriveProgress:
             # Later messages stay, or one that is dead-lettered again at once would be moved forever.
             due = [message for message in messages if message.offset < ends.get(message.partition, 0)]
             for (topic, partition), batch in self._group_by_destination(due).items():
-                produce = broker_pb2.ProduceRequest(
-                    topic=topic,
-                    partition=partition,
-                    records=[_restore_original_record(message.record) for message in batch],
-                    record_ids=[f"{id_prefix} {message.partition} {message.offset}" for message in batch],
-                )
-                await call(rpc_methods.PRODUCE, produce, context)
+                async with CopyReservation(self._dispatcher.budget, sum(message.ByteSize() for message in batch)):
+                    await call(rpc_methods.PRODUCE, _copy_request(topic, partition, batch, id_prefix), context)
                 tokens = [message.token for message in batch]
                 self.response.moved += len(tokens)
                 await call(
@@ -263,6 +259,17 @@ class _RedriveProgress:
             )
             with suppress(RaftmqError):
                 await self._dispatcher.call(rpc_methods.RELEASE, request, CallContext.for_new_call(RELEASE_MS, NODE))
+
+
+def _copy_request(
+    topic: str, partition: int, messages: Sequence[queue_pb2.QueueMessage], id_prefix: str
+) -> broker_pb2.ProduceRequest:
+    return broker_pb2.ProduceRequest(
+        topic=topic,
+        partition=partition,
+        records=[_restore_original_record(message.record) for message in messages],
+        record_ids=[f"{id_prefix} {message.partition} {message.offset}" for message in messages],
+    )
 
 
 def _choose_partition(topic: TopicRecord, message: queue_pb2.QueueMessage, original: str = "") -> int:

@@ -179,7 +179,9 @@ class _Worker:
         """Receive messages for as long as the client has credit."""
         await switch_work_class(WorkClass.NEW)
         while await self._credit.wait_for_credit():
+            await self._stream.allowance.wait_to_read()
             request = self._request(POLL_MS)
+            self._stream.allowance.limit_read(request)
             context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             try:
                 with _prefix_subscription_errors():
@@ -209,6 +211,8 @@ class _Worker:
     async def _settle(self, which: str, request: queue_pb2.WorkRequest) -> None:
         result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
         try:
+            if which == _PUBLISHING:
+                await self._stream.allowance.wait_to_write(request.ByteSize())
             context = CallContext.for_new_call(CALL_MAX_MS, self._stream.caller)
             answer = await self._dispatcher.call(_METHODS[which], getattr(request, which), context)
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream

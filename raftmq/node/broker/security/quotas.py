@@ -8,6 +8,9 @@ A bucket holds at most one second of tokens. Debt is repaid before anything else
 passes eventually and the rate still holds. Quotas are cluster-wide, but each live node grants an equal share so that
 nodes need not coordinate. A client that uses only one node gets only that node's share.
 
+A read waits before it is served and never afterwards, so no lease runs while the node holds a message back. Its size is
+limited to what the quota allows, so the debt exceeds half a second by at most one batch.
+
 A call is charged on the node that received it, and not again if it is forwarded. Access, Admin and Cluster calls are
 free, so operators cannot be locked out. None of this code runs while no quota is set.
 """
@@ -18,6 +21,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from math import inf
+from typing import Any
 
 from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
@@ -27,8 +31,13 @@ from raftmq.node.net.tls_sniffing import peer_host
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 CLIENT_ID_METADATA = "raftmq-client-id"
+REQUESTS, PRODUCE_BYTES, FETCH_BYTES = "requests_per_s", "produce_bytes_per_s", "fetch_bytes_per_s"
 CLIENTS_MAX = 10_000
 """Maximum number of clients with buckets. Beyond it, the least recently seen clients' buckets are reset."""
+READ_S = 0.5
+"""A client that is not in debt may read at least as much as its quota allows in this time."""
+READ_BYTES_DEFAULT = 1024 * 1024
+"""What the methods read if a request sets no ``max_bytes``."""
 
 
 class QuotaTokenBucket:
@@ -76,7 +85,12 @@ class Quotas:
 
     def admit(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a request of `size` bytes to the client's quotas. Raises QuotaExceeded."""
-        quota, wait_s = self._longest_wait(client, method, _quotas_checked_for(method))
+        self.check(client, method, _quotas_checked_for(method))
+        self.charge_request(client, method, size)
+
+    def check(self, client: str, method: AnyRpc, names: Sequence[str]) -> None:
+        """Raise QuotaExceeded if the client has exceeded one of the quotas `names`."""
+        quota, wait_s = self._longest_wait(client, method, names)
         if wait_s > 0:
             self.refused[quota] += 1
             self._note_throttled(client, quota)
@@ -85,48 +99,57 @@ class Quotas:
                 retry_after_ms=int(wait_s * 1000) + 1,
                 metadata={"client": client, "quota": quota},
             )
-        self.charge_request(client, method, size)
 
     def charge_response(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
         if method.fetches:
-            self._charge(client, "fetch_bytes_per_s", size)
-
-    async def wait_and_charge(self, client: str, method: AnyRpc, size: int) -> None:
-        """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
-        await self._wait_for_quota(client, method, _quotas_checked_for(method))
-        self.charge_request(client, method, size)
+            self.charge(client, FETCH_BYTES, size)
 
     def fetch_allowance(self, client: str) -> float:
-        """Return how many bytes the fetch quota of `client` allows now: 0 if the client must wait, and infinity if no
-        fetch quota has been applied to it.
-        """
+        """Return how many bytes `client` may read now: 0 if it must wait, and infinity if it has no fetch quota."""
         quota = self._quota_of(client)
-        if quota is None or (bucket := self._buckets_of(client, quota).get("fetch_bytes_per_s")) is None:
+        if quota is None or not (rate := quota.fetch_bytes_per_s * self._node_share()):
             return inf
-        return 0 if bucket.wait_s(quota.fetch_bytes_per_s * self._node_share(), self._now()) else bucket.balance
+        bucket = self._bucket(client, quota, FETCH_BYTES, rate)
+        return 0 if bucket.wait_s(rate, self._now()) else max(bucket.balance, READ_S * rate, 1)
 
-    async def wait_for_quota(self, client: str, method: AnyRpc) -> None:
-        """Wait until the quota of `client` allows another response of `method` to be sent."""
-        if method.fetches:
-            await self._wait_for_quota(client, method, ("fetch_bytes_per_s",))
+    def limit_read(self, client: str, request: Any) -> bool:
+        """Lower the ``max_bytes`` of a request that reads to the client's allowance, and return whether it changed."""
+        if not self.active or "max_bytes" not in request.DESCRIPTOR.fields_by_name:
+            return False
+        if (allowance := self.fetch_allowance(client)) >= (request.max_bytes or READ_BYTES_DEFAULT):
+            return False
+        request.max_bytes = max(1, int(allowance))
+        if getattr(request, "min_bytes", 0) > request.max_bytes:
+            request.min_bytes = request.max_bytes
+        return True
 
-    async def _wait_for_quota(self, client: str, method: AnyRpc, names: Sequence[str]) -> None:
+    async def wait_for_quota(
+        self, client: str, method: AnyRpc, names: Sequence[str] = (), within_s: float = inf
+    ) -> bool:
+        """Wait until the quotas `names`, by default all that apply, allow a request. Return False after `within_s`."""
+        names = names or _quotas_checked_for(method)
         quota, wait_s = self._longest_wait(client, method, names)
         if wait_s > 0:
             self.delayed[quota] += 1
             self._note_throttled(client, quota)
-        while wait_s > 0:
-            await asyncio.sleep(min(wait_s, 1.0))  # quotas may have been raised meanwhile
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + within_s
+        while wait_s > 0 and (left_s := deadline_s - loop.time()) > 0:
+            await asyncio.sleep(max(0.001, min(wait_s, left_s, 1.0)))  # quotas may have been raised meanwhile
             quota, wait_s = self._longest_wait(client, method, names)
+        return not wait_s
 
     async def throttle_stream(
         self, requests: AsyncIterator[bytes], client: str, method: AnyRpc
     ) -> AsyncIterator[bytes]:
-        """Yield the messages of a stream, throttled to the quota of `client`."""
+        """Yield the messages of a stream at the client's rate of requests. A debt of bytes delays none of them, because
+        acknowledgements are among them.
+        """
         async for data in requests:
             if self.active:
-                await self.wait_and_charge(client, method, len(data))
+                await self.wait_for_quota(client, method, [REQUESTS])
+                self.charge_request(client, method, 0)
             yield data
             del data  # the next one may be a long time in coming
 
@@ -141,17 +164,17 @@ class Quotas:
         if len(self.held) > CLIENTS_MAX:
             self.held.popitem(last=False)
 
-    def allows(self, client: str, method: AnyRpc) -> bool:
-        """Return whether the client's quotas allow a request now. This charges nothing."""
-        return not self._longest_wait(client, method, _quotas_checked_for(method))[1]
+    def wait_s(self, client: str, method: AnyRpc) -> float:
+        """Return the time until the client's quotas allow a request, which is 0 if they do now."""
+        return self._longest_wait(client, method, _quotas_checked_for(method))[1]
 
     def charge_request(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a request of `size` bytes that the client's quotas have allowed."""
         if method.free:
             return
-        self._charge(client, "requests_per_s", 1)
+        self.charge(client, REQUESTS, 1)
         if method.produces:
-            self._charge(client, "produce_bytes_per_s", size)
+            self.charge(client, PRODUCE_BYTES, size)
 
     def _longest_wait(self, client: str, method: AnyRpc, names: Sequence[str]) -> tuple[str, float]:
         """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
@@ -169,15 +192,16 @@ class Quotas:
                 worst = (name, wait_s) if wait_s > worst[1] else worst
         return worst
 
-    def _charge(self, client: str, name: str, amount: int) -> None:
+    def charge(self, client: str, name: str, amount: int) -> None:
         quota = self._quota_of(client)
-        if quota is None or not (rate := getattr(quota, name) * self._node_share()):
-            return
+        if quota is not None and (rate := getattr(quota, name) * self._node_share()):
+            self._bucket(client, quota, name, rate).take(amount)
+
+    def _bucket(self, client: str, quota: ClientQuotaSet, name: str, rate: float) -> QuotaTokenBucket:
         buckets = self._buckets_of(client, quota)
-        bucket = buckets.get(name)
-        if bucket is None:
-            bucket = buckets[name] = QuotaTokenBucket(rate, self._now())
-        bucket.take(amount)
+        if name not in buckets:
+            buckets[name] = QuotaTokenBucket(rate, self._now())
+        return buckets[name]
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
         quotas = self._controller.image.quotas
@@ -199,9 +223,7 @@ class Quotas:
 
 
 class StreamAllowance:
-    """Accounts for the client quota and the memory that one stream's in-flight requests use. It is for streams that
-    reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
-    """
+    """Applies the client's quotas and the memory budget to the requests and responses of one stream."""
 
     def __init__(self, quotas: Quotas, budget: MemoryBudget, client: str, method: AnyRpc) -> None:
         self._quotas = quotas
@@ -209,9 +231,31 @@ class StreamAllowance:
         self._client = client
         self._method = method
         self._in_flight_bytes = 0
+        self._write_lock = asyncio.Lock()
+
+    async def wait_to_read(self) -> None:
+        if self._quotas.active:
+            await self._quotas.wait_for_quota(self._client, self._method, [FETCH_BYTES])
+
+    def check_read(self) -> None:
+        """Raise QuotaExceeded if ``wait_to_read`` would wait."""
+        if self._quotas.active:
+            self._quotas.check(self._client, self._method, [FETCH_BYTES])
+
+    def limit_read(self, request: Any) -> None:
+        self._quotas.limit_read(self._client, request)
+
+    async def wait_to_write(self, size: int) -> None:
+        """Wait until the client may write, and charge `size` bytes. Callers go on in order."""
+        if self._quotas.active:
+            async with self._write_lock:
+                await self._quotas.wait_for_quota(self._client, self._method, [PRODUCE_BYTES])
+                self._quotas.charge(self._client, PRODUCE_BYTES, size)
 
     def take(self, size: int) -> None:
-        """Account for a new in-flight request of `size` bytes, or raise QuotaExceeded or MemoryPressure."""
+        """Account for a new in-flight request of `size` bytes, or raise QuotaExceeded or MemoryPressure. This is for
+        streams that reject a request over a limit instead of delaying it (``StreamHandler.refuses``).
+        """
         self._memory_budget.check(size)
         if self._quotas.active:
             self._quotas.admit(self._client, self._method, size)
@@ -262,7 +306,7 @@ def _quotas_checked_for(method: AnyRpc) -> tuple[str, ...]:
     Acknowledgements and rejections skip the fetch quota, because their leases would expire while they wait.
     """
     if method.produces:
-        return "requests_per_s", "produce_bytes_per_s"
+        return REQUESTS, PRODUCE_BYTES
     if method.fetches:
-        return "requests_per_s", "fetch_bytes_per_s"
-    return ("requests_per_s",)
+        return REQUESTS, FETCH_BYTES
+    return (REQUESTS,)

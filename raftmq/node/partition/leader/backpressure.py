@@ -111,7 +111,8 @@ class Backpressure:
                 async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
                     await line.lock.acquire()
             except TimeoutError:
-                raise build_queue_full_error({**line.rejection, "waiting": "true"}) from None
+                metadata = {"overflow": Overflow.BLOCK.name, **line.rejection, "waiting": "true"}
+                raise build_queue_full_error(metadata) from None
             try:
                 yield line
             finally:

@@ -68,7 +68,7 @@ def _group_name_from_metadata(metadata: Mapping[str, str]) -> str | None:
 
 def _build_message(metadata: Mapping[str, str], *, is_hidden: bool) -> str:
     if "waiting" in metadata:
-        return "the partition is full, and the request timed out behind others that are waiting for space"
+        return "the partition is full, and other requests are already waiting for space"
     depth = f"{metadata['depth']} {metadata['measure']}"
     if "queue_group" in metadata:
         group = _HIDDEN if is_hidden else NamedGroup(QUEUE_GROUP, metadata["queue_group"])

@@ -272,7 +272,7 @@ class ChannelSubscriber:
         queue = await self._find_readable_queue(request.name)
         await self.wait_for_dead_letters(queue)
         if self._node.context.calls.quotas.active:
-            await self.connection.session.wait_for_quota()
+            await self.connection.session.wait_for_delivery_quota()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
             raise precondition_failed(f"a channel can have at most {UNACKNOWLEDGED_MAX} unacknowledged messages")
         message, ready = await queue.get()

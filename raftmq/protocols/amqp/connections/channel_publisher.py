@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
+from functools import partial
 
+from raftmq.common import rpc_methods
 from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
 from raftmq.protocols.amqp import permissions
 from raftmq.protocols.amqp.connections.connection_channel_base import BaseChannel
@@ -34,6 +36,8 @@ _REPLIES = REPLIES.encode()
 _MANDATORY = 1
 LARGE_BYTES = 64 * 1024
 """A larger message is authorized before its body arrives."""
+PLACE_BYTES = 100
+"""What a message counts for its place in each of several outboxes."""
 Waiting = Awaitable[None] | None
 """Work that must finish before the channel's next frame is handled."""
 
@@ -98,11 +102,26 @@ class ChannelPublisher:
         if size > LARGE_BYTES:
             self._check_large_message(size)
         size += len(written) + MESSAGE_BYTES
+        if size > LARGE_BYTES or self._context.full_outboxes or self._context.calls.quotas.active:
+            self._hold_back(size)
         if self.held is not None:
             self._memory.admit_to_transaction(size)
         self._reserved_bytes = size
         self._memory.count_arriving_message(size)
         return None if self._body_bytes_left else self._on_body_complete(b"")
+
+    def _hold_back(self, size: int) -> None:
+        """Charge a message to the client's quota, and stop the connection if the body should stay in the socket."""
+        quotas, client = self._context.calls.quotas, self._connection.session.quota_principal
+        quota_wait = None
+        if quotas.active:
+            if debt_s := quotas.wait_s(client, rpc_methods.PRODUCE):
+                quota_wait = partial(quotas.wait_for_quota, client, rpc_methods.PRODUCE, within_s=debt_s)
+            quotas.charge_request(client, rpc_methods.PRODUCE, self._envelope.size + (self._body_bytes_left or 0))
+        route = None
+        if self.held is None:
+            route = self._node.routes.route_locally(self._vhost, self._envelope, self._extra_routing_keys)
+        self._memory.hold_back(size, quota_wait, () if route is None else route.outboxes)
 
     def _read_envelope(self, written: bytes) -> None:
         method = self._last_publish_method
@@ -148,11 +167,16 @@ class ChannelPublisher:
         if self._body_bytes_left:
             if payload:
                 self._body_parts.append(payload)
+                self._memory.arrived += len(payload)
             return None
         if self._body_parts:
             payload = b"".join((*self._body_parts, payload))
-            self._body_parts = []
+            self._drop_body_parts()
         return self._on_body_complete(payload)
+
+    def _drop_body_parts(self) -> None:
+        self._memory.arrived -= sum(map(len, self._body_parts))
+        self._body_parts = []
 
     # -- routing -----------------------------------------------------------------------------------------------------
 
@@ -185,20 +209,18 @@ class ChannelPublisher:
         route = self._node.routes.route_locally(self._vhost, envelope, keys)
         if (
             route is None
-            or self._context.calls.quotas.active
             or (route.fills_memory and self._context.is_transient_memory_full)
             or (route.unstored_keys and route.must_store_queues(envelope))
         ):
-            return self._throttle_and_publish(envelope, keys, body, is_mandatory, size)
+            return self._prepare_and_publish(envelope, keys, body, is_mandatory, size)
         self._send_or_hold_until_commit(route, envelope, body, is_mandatory, size)
         return None
 
-    async def _throttle_and_publish(
+    async def _prepare_and_publish(
         self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int
     ) -> None:
         routes = self._node.routes
         try:
-            await self._connection.session.throttle_publish(envelope.size + len(body))
             route = routes.route_locally(self._vhost, envelope, keys) or await routes.route_after_refresh(
                 self._vhost, envelope, keys
             )
@@ -243,8 +265,12 @@ class ChannelPublisher:
         if is_mandatory and route.deleted_keys and not envelope.raw_exchange:
             # Other messages still go to the topic: a queue's deletion must not silently cut off its other readers.
             route = self._node.routes.without_deleted_queues(route)
+        if len(route.outboxes) > 1:
+            size += (places_bytes := PLACE_BYTES * len(route.outboxes))
+            self._memory.announced += places_bytes
+            self._memory.grow()
         self._connection.mark_message_in_flight(size)
-        receipt = Receipt(self._on_receipt, size)
+        receipt = Receipt(self._on_receipt, size, self._on_blocked)
         self._publish_counter.begun += 1
         if self.confirms:
             self._unconfirmed.append(receipt)
@@ -274,7 +300,12 @@ class ChannelPublisher:
     def unconfirmed_count(self) -> int:
         return len(self._unconfirmed)
 
+    def _on_blocked(self, receipt: Receipt) -> None:
+        receipt.is_blocked = self._memory.try_block(receipt.size)
+
     def _on_receipt(self, receipt: Receipt) -> None:
+        if receipt.is_blocked:
+            self._memory.unblock(receipt.size)
         self._connection.release_message_memory(receipt.size)
         self._publish_counter.advance_to(self._publish_counter.ended + 1)
         if (error := receipt.error) is not None:
@@ -335,6 +366,6 @@ class ChannelPublisher:
         self.roll_back()
         self._memory.discard_arriving_message(self._reserved_bytes)
         self._reserved_bytes = 0
-        self._body_parts = []
+        self._drop_body_parts()
         self._is_message_arriving = False
         self.arriving_since_s = None

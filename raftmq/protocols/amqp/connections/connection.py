@@ -122,6 +122,7 @@ class AmqpConnection(BaseConnection):
         )
         self.flow.client = Client(self.session.quota_principal, self.activity.label)
         self._transport.set_write_buffer_limits(WRITE_BYTES)
+        self.watch_transfers(self.activity)
         self._is_rejected = self._registry.is_full and not self._rejected_connections.is_full
         if self._is_rejected:
             self._registry.log_rejection(peer.host)
@@ -371,6 +372,10 @@ class AmqpConnection(BaseConnection):
                 AmqpError(Code.RESOURCE_ERROR, f"a message was not fully received within {ARRIVAL_S:.0f} s")
             )
 
+    @property
+    def is_receiving_body(self) -> bool:
+        return any(channel.publisher.arriving_since_s is not None for channel in self.channels.values())
+
     def extend_timeouts_after_pause(self, seconds: float) -> None:
         now_s = asyncio.get_running_loop().time()
         self._last_received_s = min(now_s, self._last_received_s + seconds)
@@ -420,7 +425,7 @@ class AmqpConnection(BaseConnection):
             self.spawn(self._wait_for_delivery_quota())
 
     async def _wait_for_delivery_quota(self) -> None:
-        await self.session.wait_for_quota()
+        await self.session.wait_for_delivery_quota()
         self._is_throttled = False
         self.on_flow_changed()
 

@@ -15,8 +15,10 @@ from contextlib import contextmanager
 
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
+from raftmq.node.scheduling.transfers import Transfer
 from raftmq.protocols.amqp.connections.publish_memory import PublishMemory
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.connection_stats import TransportActivity
 
 WINDOW_BYTES = 8 * 1024 * 1024
 """Reading pauses at this many bytes of unhandled frames and of messages in flight, until half of them are left."""
@@ -57,6 +59,11 @@ class FlowControl(asyncio.Protocol):
     def on_flow_changed(self) -> None:
         """Called when the connection becomes congested or stops being congested (`_is_congested`)."""
 
+    @property
+    def is_receiving_body(self) -> bool:
+        """Whether the node waits for the rest of a large message."""
+        return False
+
     def resume_parsing(self) -> None:
         """Called when there is memory again for the frames that have been read."""
 
@@ -66,6 +73,15 @@ class FlowControl(asyncio.Protocol):
     def notify_blocked(self, reason: str | None) -> None:
         """Notify the client that the connection is blocked for `reason`, or that it is unblocked if `reason` is
         None."""
+
+    def watch_transfers(self, activity: TransportActivity) -> None:
+        """Let the memory budget close the connection if the client stalls."""
+
+        def received_bytes() -> int | None:
+            return activity.received_bytes() if self.is_reading and self.is_receiving_body else None
+
+        self.memory.watch_arrivals(Transfer(received_bytes, self._transport.abort))
+        self._unsent_memory.transfer = Transfer(activity.sent_bytes, self._transport.abort)
 
     # -- in ----------------------------------------------------------------------------------------------------------
 
@@ -79,7 +95,7 @@ class FlowControl(asyncio.Protocol):
         memory = self.memory
         memory.announced -= size
         memory.in_flight += size
-        if memory.in_flight > WINDOW_BYTES:
+        if memory.in_flight + memory.blocked > WINDOW_BYTES:
             self._pause_or_resume_reading()
 
     def release_message_memory(self, size: int) -> None:
@@ -105,7 +121,7 @@ class FlowControl(asyncio.Protocol):
             memory.grow()
         elif not memory.unhandled:  # Until then, the messages among the frames take over their memory.
             memory.shrink()
-        if memory.in_flight + memory.unhandled > WINDOW_BYTES or not self.is_reading:
+        if memory.in_flight + memory.blocked + memory.unhandled > WINDOW_BYTES or not self.is_reading:
             self._pause_or_resume_reading()
 
     @contextmanager
@@ -124,7 +140,7 @@ class FlowControl(asyncio.Protocol):
     def _pause_or_resume_reading(self) -> None:
         if self.is_lost:
             return
-        held = self.memory.in_flight + self.memory.unhandled
+        held = self.memory.in_flight + self.memory.blocked + self.memory.unhandled
         self._is_inbound_window_full = held > (WINDOW_BYTES // 2 if self._is_inbound_window_full else WINDOW_BYTES)
         is_unread = self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
         reads = not (
@@ -154,8 +170,13 @@ class FlowControl(asyncio.Protocol):
 
     def _notify_blocked(self) -> None:
         self._has_notified_blocked = True
-        cause = "low on memory" if self.memory.waiting else "messages are arriving faster than they can be stored"
-        self.notify_blocked(self._block_reason or self.context.stall_reason or cause)
+        wait_reason = "" if self.memory.waiting is None else self.memory.wait_reason
+        self.notify_blocked(
+            self._block_reason
+            or wait_reason
+            or self.context.stall_reason
+            or "messages are arriving faster than they can be stored"
+        )
 
     # -- out ---------------------------------------------------------------------------------------------------------
 

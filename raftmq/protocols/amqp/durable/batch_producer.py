@@ -22,11 +22,15 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import BrokerBuiltBatch, check_batch
 from raftmq.errors import Outcome, OutOfOrderSequence, QueueFull, RaftmqError, UnknownProducer
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
+from raftmq.node.net.interceptor import drop_tracebacks
 from raftmq.node.partition.leader.append import Acks
 from raftmq.node.replica.local_replicas import complete_future
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.protocols import privileged_calls
+from raftmq.protocols.amqp.durable.outgoing_batch import OutgoingBatch
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.client_context import CALL_MS
+from raftmq.settings import Overflow
 from raftmq.v1 import broker_pb2
 
 
@@ -49,44 +53,53 @@ class BatchProducer:
         self._producer = 0
         self._sequences_by_partition: dict[int, int] = {}
 
-    async def append(self, partition: int, batch: BrokerBuiltBatch) -> None:
+    async def append(self, partition: int, batch: OutgoingBatch) -> None:
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
-        is_in_doubt = batch.header.producer_id != 0  # `append_together` has sent it before.
         for tries in count(1):
             try:
-                await self._produce(partition, batch)
+                async with CopyReservation(self._context.calls.budget, batch.size):
+                    await self._produce(partition, batch.build())
                 return
             except UnknownProducer, OutOfOrderSequence:
                 self._producer = 0  # The producer id has expired at the partition.
             except RaftmqError as error:
-                is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
-                is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
+                batch.may_be_stored |= error.outcome is not Outcome.NOT_APPLIED
+                is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != Overflow.BLOCK.name
                 if is_refused or not error.retriable:
-                    if is_in_doubt:
+                    if batch.may_be_stored:
                         self._producer = 0  # The sequence number may have been used.
+                    drop_tracebacks(error)  # They hold the copy, and a fan-out keeps the error until its last queue.
                     raise
                 await self._back_off(error, tries)
 
-    async def try_append_pipelined(self, partition: int, batches: Sequence[BrokerBuiltBatch]) -> int:
+    async def try_append_pipelined(self, partition: int, batches: Sequence[OutgoingBatch]) -> int:
         """Try once to append `batches` without waiting in between, which takes a leader on this node. Return how many
         of the first are stored. Pass the others to `append`, in order."""
+        async with CopyReservation(self._context.calls.budget, sum(batch.size for batch in batches)):
+            results = await gather_results(self._begin_pipelined(partition, batches))
+        stored = next((at for at, result in enumerate(results) if isinstance(result, RaftmqError)), len(results))
+        sequence = self._sequences_by_partition.get(partition, 0)
+        self._sequences_by_partition[partition] = sequence + sum(len(batch.items) for batch in batches[:stored])
+        return stored
+
+    def _begin_pipelined(self, partition: int, batches: Sequence[OutgoingBatch]) -> list[Awaitable[object]]:
         in_flight: list[Awaitable[object]] = []
         sequence = self._sequences_by_partition.get(partition, 0)
         with suppress(RaftmqError):
-            for batch in batches if self._producer else ():
-                batch.header.producer_id = self._producer
-                batch.header.first_sequence = sequence
-                if (stored := self._try_begin_local_append(self._topic(), partition, batch)) is None:
+            topic = self._topic()
+            for batch in batches if self._producer and self._leads(topic, partition) else ():
+                built = batch.build()
+                built.header.producer_id = self._producer
+                built.header.first_sequence = sequence
+                if (stored := self._try_begin_local_append(topic, partition, built)) is None:
                     break
+                batch.may_be_stored = True
                 in_flight.append(stored)
-                sequence += batch.header.count
-        for position, result in enumerate(await gather_results(in_flight)):
-            if isinstance(result, RaftmqError):
-                return position
-            self._sequences_by_partition[partition] = (
-                batches[position].header.first_sequence + batches[position].header.count
-            )
-        return len(in_flight)
+                sequence += len(batch.items)
+        return in_flight
+
+    def _leads(self, topic: TopicRecord, partition: int) -> bool:
+        return self._context.view.replicas.leads(topic.partitions[partition].group)
 
     async def _produce(self, partition: int, batch: BrokerBuiltBatch) -> None:
         topic = self._topic()
@@ -103,7 +116,7 @@ class BatchProducer:
         self, topic: TopicRecord, partition: int, batch: BrokerBuiltBatch
     ) -> Awaitable[object] | None:
         """Hand a batch to the leader if that is on this node and can take it now."""
-        if not self._context.view.replicas.leads(topic.partitions[partition].group):
+        if not self._leads(topic, partition):
             return None
         checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
         stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()

@@ -7,11 +7,8 @@ A message is confirmed when its batch has been acknowledged with ``acks=ALL``.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import accumulate
-from operator import itemgetter
 from typing import Any
 
 from google.protobuf.message import Message as ProtobufMessage
@@ -27,8 +24,6 @@ from raftmq.core.records.batch import (
     BASIC_PRIORITY_MAX,
     HEADER_BYTES_MAX,
     PRIORITY_MAX,
-    BrokerBuiltBatch,
-    build_broker_batch,
     partition_for_key,
 )
 from raftmq.errors import (
@@ -44,6 +39,7 @@ from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
+from raftmq.protocols.amqp.durable.outgoing_batch import Item, OutgoingBatch, size_of, split_into_batches
 from raftmq.protocols.amqp.effective_arguments import with_policy
 from raftmq.protocols.amqp.queues.consumer_selection import Demand
 from raftmq.protocols.amqp.queues.leased_delivery import ReceiveResult
@@ -51,38 +47,19 @@ from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES, BATCH_MAX,
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.queues.x_death import REJECTED
-from raftmq.protocols.amqp.records.record_mapping import envelope_of, record_key_of, serialize_record
+from raftmq.protocols.amqp.records.record_mapping import envelope_of, record_key_of, record_parts
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.settings import QueueSettings
-from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
+from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 
 _LEASE = duration_from_ms(LEASE_MS)
-_Item = tuple[bytes, int, bytes | None]
-"""A serialized record, its priority and its key."""
-_NEVER_FITS: _Item = (b"", 0, None)
+_NEVER_FITS: Item = ((), 0, 0, None)
 """A placeholder for a message that is too large even for an empty queue. It waits in a batch of its own, so that
 rejections and their dead letters keep the order of publishing."""
 BATCHES_TOGETHER = 4
 """A queue without a length limit has up to this many full batches in flight, which share their syncs."""
-
-
-def _split_into_batches(items: list[_Item], batch_bytes: int) -> list[list[_Item]]:
-    """Split `items` into batches of up to `batch_bytes`, or of one larger record."""
-    ends = list(accumulate(map(len, map(itemgetter(0), items)), initial=0))
-    runs: list[list[_Item]] = []
-    first = 0
-    while first < len(items):
-        end = max(first + 1, bisect_right(ends, ends[first] + batch_bytes) - 1)
-        runs.append(items[first:end])
-        first = end
-    return runs
-
-
-def _seal_batch(items: list[_Item]) -> BrokerBuiltBatch:
-    header = types_pb2.BatchHeader(count=len(items), priority=max(map(itemgetter(1), items)))
-    return build_broker_batch(header, b"".join(map(itemgetter(0), items)))
 
 
 def effective_declaration(topic: TopicRecord) -> Declaration:
@@ -92,7 +69,7 @@ def effective_declaration(topic: TopicRecord) -> Declaration:
     )
 
 
-class Topic(Outbox[_Item]):
+class Topic(Outbox[Item]):
     """Publishes to and leases messages from the topic that stores one durable queue.
 
     A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node, and
@@ -173,10 +150,9 @@ class Topic(Outbox[_Item]):
         image = self._context.cluster.image
         seals = image.users.seals
         is_legacy = image.cluster_version < AMQP_HEADERS
-        record = serialize_record(
-            envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
-        )
-        self._add((record, priority, record_key_of(envelope)), len(record), receipt)
+        parts = record_parts(envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy)
+        size = sum(map(len, parts))
+        self._add((parts, size, priority, record_key_of(envelope)), size, receipt)
 
     def _exceeds_queue_byte_limit(self, body: bytes) -> bool:
         """Return whether one message body is larger than the queue's total byte limit, which the partition does not
@@ -204,7 +180,7 @@ class Topic(Outbox[_Item]):
         record = self._context.cluster.image.topics.get(self._name)
         return BATCH_BYTES if record is None else min(BATCH_BYTES, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
 
-    async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
+    async def _send(self, items: list[Item]) -> Sequence[RaftmqError | None]:
         """Send each keyed record to its key's partition, and all others to the next partition in turn."""
         if items[0] is _NEVER_FITS:
             return [QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")]
@@ -213,7 +189,7 @@ class Topic(Outbox[_Item]):
             return await self._send_to_partition(0, items)
         self._round_robin_counter += 1
         positions: dict[int, list[int]] = {}
-        for position, (_, _, key) in enumerate(items):
+        for position, (*_, key) in enumerate(items):
             partition = self._round_robin_counter % partitions if key is None else partition_for_key(key, partitions)
             positions.setdefault(partition, []).append(position)
         errors: dict[int, RaftmqError | None] = {}
@@ -227,20 +203,23 @@ class Topic(Outbox[_Item]):
             )
         return [errors.get(position) for position in range(len(items))]
 
-    async def _send_to_partition(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
+    async def _send_to_partition(self, partition: int, items: list[Item]) -> Sequence[RaftmqError | None]:
         """Send records in as few batches as their size allows."""
-        if len(items) == 1 or len(runs := _split_into_batches(items, self._max_batch_bytes())) == 1:
-            return await self._send_batch(partition, items, _seal_batch(items))
-        batches = [_seal_batch(run) for run in runs]
+        batches = split_into_batches(items, self._max_batch_bytes() if len(items) > 1 else 0)
+        if len(batches) == 1:
+            return await self._send_batch(partition, batches[0])
         stored = await self._producer.try_append_pipelined(partition, batches)
-        errors: list[RaftmqError | None] = [None] * sum(map(len, runs[:stored]))
-        for run, batch in zip(runs[stored:], batches[stored:], strict=True):
-            errors += await self._send_batch(partition, run, batch) or [None] * len(run)
+        errors: list[RaftmqError | None] = [None] * sum(len(batch.items) for batch in batches[:stored])
+        for batch in batches[stored:]:
+            errors += await self._send_batch(partition, batch) or [None] * len(batch.items)
         return errors
 
-    async def _send_batch(
-        self, partition: int, items: list[_Item], batch: BrokerBuiltBatch
-    ) -> Sequence[RaftmqError | None]:
+    async def _send_part(self, partition: int, items: list[Item]) -> Sequence[RaftmqError | None]:
+        """Like ``_send_to_partition``, but the result is never empty."""
+        return await self._send_to_partition(partition, items) or [None] * len(items)
+
+    async def _send_batch(self, partition: int, batch: OutgoingBatch) -> Sequence[RaftmqError | None]:
+        items = batch.items
         try:
             await self._producer.append(partition, batch)
         except QueueFull as error:
@@ -248,15 +227,20 @@ class Topic(Outbox[_Item]):
                 return [error]
             # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
             half = len(items) // 2
-            first = await self._send_to_partition(partition, items[:half]) or [None] * half
+            first = await self._send_part(partition, items[:half])
             rest = items[half:]
-            rejected_bytes = len(items[half - 1][0])
-            if first[-1] and not (self._rejects_by_size and any(len(item[0]) < rejected_bytes for item in rest)):
+            rejected_bytes = size_of(items[half - 1])
+            if first[-1] and not (self._rejects_by_size and any(size_of(item) < rejected_bytes for item in rest)):
                 return [*first, *[error] * len(rest)]
-            return [*first, *(await self._send_to_partition(partition, rest) or [None] * len(rest))]
+            return [*first, *await self._send_part(partition, rest)]
         except MessageTooLarge:
+            if half := len(items) // 2:  # The topic's own depth limit may be smaller than the batch.
+                return [
+                    *await self._send_part(partition, items[:half]),
+                    *await self._send_part(partition, items[half:]),
+                ]
             text = f"message size is larger than the limit of queue {self.declared.name!r}"
-            return [MessageTooLarge(text)] * len(items)
+            return [MessageTooLarge(text)]
         except RaftmqError as error:
             return [error] * len(items)
         return ()

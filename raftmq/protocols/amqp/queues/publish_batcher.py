@@ -2,6 +2,11 @@
 
 Messages are sent only when the earlier ones have arrived, so retries cannot reorder them. All connections share the
 next batch, which grows with the load.
+
+An outbox takes only a small part of the memory. When it is full, its publishers are not read, and those of other queues
+go on. If a batch takes long, the outbox is *blocked*: its messages then no longer count towards their users' shares,
+which the clients that could drain the queue may need. The more memory blocked messages take, the sooner any outbox is
+full.
 """
 
 from __future__ import annotations
@@ -10,16 +15,20 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 
 from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.net.interceptor import drop_tracebacks
 from raftmq.node.partition.leader.queue_full import redact_group_name
-from raftmq.protocols.amqp.queues.queue_interface import Receipt
+from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
 BATCH_MAX = 5_000
 BATCH_BYTES = 1024 * 1024
 """The size limit of a batch. A single message may exceed it."""
+BLOCKED_AFTER_S = 1.0
+OUTBOX_SHARE = 16
+"""An outbox is full when it holds what is left for blocked messages, divided by this."""
 
 
 class Outbox[ItemT](ABC):
@@ -31,14 +40,61 @@ class Outbox[ItemT](ABC):
         self._buffered_bytes = 0
         self._publish_counter = OperationCounter()
         self._send_task: asyncio.Task[None] | None = None
+        self._held_bytes = 0
+        """The memory of the messages that are buffered or in flight."""
+        self._held_bytes_max = context.calls.budget.blocked_bytes_left // OUTBOX_SHARE
+        self._promised_bytes = 0
+        """The size of the messages whose wait for room has ended since the last batch."""
+        self._publishers_waiting = asyncio.Lock()
+        self._batch_ended = asyncio.Event()
+        self.is_blocked = False
 
     def _add(self, item: ItemT, size: int, receipt: Receipt) -> None:
         receipt.left += 1
         self._buffered_messages.append((item, size, receipt))
         self._buffered_bytes += size
+        self._held_bytes += size + MESSAGE_BYTES
         self._publish_counter.begun += 1
+        if self.is_blocked:
+            receipt.report_blocked()
+            self._update_limit()
+        elif self._held_bytes > self._held_bytes_max:
+            self._context.full_outboxes.add(self)
         if self._send_task is None:
             self._send_task = self._context.spawn(self._run())
+
+    @property
+    def is_full(self) -> bool:
+        return self in self._context.full_outboxes
+
+    async def wait_for_room(self, size: int) -> None:
+        """Wait until a publisher may send a message of `size` bytes. Publishers go on in order, and not all at once.
+
+        Nothing is reserved for the message, because its publisher may be slow to send it.
+        """
+        try:
+            async with self._publishers_waiting:
+                while self._held_bytes + self._promised_bytes > self._held_bytes_max:
+                    await self._wait_for_batch()
+                self._promised_bytes += size
+        finally:
+            self._update_limit()
+
+    async def _wait_for_batch(self) -> None:
+        """Wait until a batch has ended, or for so long that the promised messages should have come."""
+        self._batch_ended.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(BLOCKED_AFTER_S):
+                await self._batch_ended.wait()
+        self._promised_bytes = 0
+        self._update_limit()
+
+    def _update_limit(self) -> None:
+        self._held_bytes_max = max(0, self._context.calls.budget.blocked_bytes_left // OUTBOX_SHARE)
+        if self._held_bytes > self._held_bytes_max or self._publishers_waiting.locked():
+            self._context.full_outboxes.add(self)
+        else:
+            self._context.full_outboxes.discard(self)
 
     async def flush(self) -> None:
         """Wait until all messages that are buffered now have reached their destination or were rejected."""
@@ -47,14 +103,32 @@ class Outbox[ItemT](ABC):
     async def _run(self) -> None:
         try:
             while self._buffered_messages:
-                most, free_bytes = await self._next_batch_limits(len(self._buffered_messages), self._buffered_bytes)
-                items, receipts = self._take(most, free_bytes)
-                errors = await self._send(items)
-                for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
-                    receipt.complete_part(error)
-                self._publish_counter.advance_to(self._publish_counter.ended + len(items))
+                await self._send_next_batch()
         finally:
             self._send_task = None
+
+    async def _send_next_batch(self) -> None:
+        most, free_bytes = await self._next_batch_limits(len(self._buffered_messages), self._buffered_bytes)
+        items, receipts = self._take(most, free_bytes)
+        timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._block, receipts)
+        try:
+            errors = await self._send(items)
+        finally:
+            timer.cancel()
+        self.is_blocked = False
+        self._held_bytes = self._buffered_bytes + MESSAGE_BYTES * len(self._buffered_messages)
+        self._promised_bytes = 0
+        for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
+            receipt.complete_part(error)
+        self._publish_counter.advance_to(self._publish_counter.ended + len(items))
+        self._update_limit()
+        self._batch_ended.set()
+
+    def _block(self, in_flight: list[Receipt]) -> None:
+        self.is_blocked = True
+        for receipt in (*in_flight, *(receipt for *_, receipt in self._buffered_messages)):
+            receipt.report_blocked()
+        self._update_limit()
 
     def _take(self, most: int, free_bytes: int) -> tuple[list[ItemT], list[Receipt]]:
         items: list[ItemT] = []

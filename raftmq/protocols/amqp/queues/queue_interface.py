@@ -32,17 +32,26 @@ class Receipt:
     """Tracks a published message until each destination queue has accepted or rejected it, so that it can be confirmed.
 
     The creator calls ``complete_part`` once, and so does each queue that has incremented `left`. The last call invokes
-    `ended`.
+    `ended`. `blocked` is called, perhaps repeatedly, if a queue keeps the message waiting.
     """
 
-    __slots__ = ("_on_complete", "error", "left", "size")
+    __slots__ = ("_on_blocked", "_on_complete", "error", "is_blocked", "left", "size")
 
-    def __init__(self, ended: Callable[[Receipt], None], size: int = 0) -> None:
+    def __init__(
+        self, ended: Callable[[Receipt], None], size: int = 0, blocked: Callable[[Receipt], None] | None = None
+    ) -> None:
+        self._on_blocked = blocked
+        self.is_blocked = False
+        """Set by the creator, to stop further calls of `blocked`."""
         self.left = 1
         self.size = size
         self.error: RaftmqError | None = None
         """The reason why a queue did not accept the message."""
         self._on_complete = ended
+
+    def report_blocked(self) -> None:
+        if self._on_blocked is not None and not self.is_blocked:
+            self._on_blocked(self)
 
     def complete_part(self, error: RaftmqError | None = None) -> None:
         self.error = self.error or error

@@ -76,7 +76,7 @@ _RECORD = bytes([types_pb2.RecordSet.RECORDS_FIELD_NUMBER << 3 | 2])
 # -- from message to record --------------------------------------------------------------------------------------------
 
 
-def serialize_record(
+def record_parts(
     envelope: Envelope,
     body: bytes,
     priority: int = 0,
@@ -85,8 +85,10 @@ def serialize_record(
     *,
     seals: HeaderSigner = NO_SEALS,
     is_legacy: bool = False,
-) -> bytes:
-    """Serialize an AMQP message as one record of the protobuf message ``RecordSet``.
+) -> tuple[bytes, bytes, bytes]:
+    """Serialize an AMQP message as one record of the protobuf message ``RecordSet``, and return the parts to join.
+
+    The middle one is `body` itself, so a message for many queues is not copied yet.
 
     The broker's signature (seal) authenticates a ``user_id`` and a dead letter's origin. Pass `seals` only if the
     former has been verified, and the envelope comes from ``x_death.mark_history_untrusted`` or
@@ -105,9 +107,10 @@ def serialize_record(
         record = types_pb2.Record.FromString(rest)
         record.value = body
         seals.add(AMQP_SEAL, record)
-        return types_pb2.RecordSet(records=[record]).SerializeToString()
+        record.ClearField("value")
+        rest = record.SerializeToString()
     length = varint(len(body))
-    return b"".join((_RECORD, varint(1 + len(length) + len(body) + len(rest)), _VALUE, length, body, rest))
+    return b"".join((_RECORD, varint(1 + len(length) + len(body) + len(rest)), _VALUE, length)), body, rest
 
 
 def record_key_of(envelope: Envelope) -> bytes | None:

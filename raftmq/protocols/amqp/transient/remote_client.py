@@ -98,14 +98,14 @@ class RemoteQueue:
         self.declared = home.declared
         self.identity = self.home = home
         self._key = key
-        self._node = node
+        self.outbox = node
 
     def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
-        self._node.put(self._key, self.home, envelope, body, receipt, delay_ms)
+        self.outbox.put(self._key, self.home, envelope, body, receipt, delay_ms)
 
     async def call(self, operation: QueueOperation, **fields: Any) -> amqp_pb2.QueueCallResponse:
         request = amqp_pb2.QueueCall(call=operation, queue=self._key, born=self.home.born, **fields)
-        response = await self._node.call(CALL, request.SerializeToString(), CALL_MS + request.wait_ms)
+        response = await self.outbox.call(CALL, request.SerializeToString(), CALL_MS + request.wait_ms)
         return amqp_pb2.QueueCallResponse.FromString(response)
 
     async def receive(
@@ -131,7 +131,7 @@ class RemoteQueue:
         await self.call(QueueOperation.EXTEND, tokens=tokens)
 
     async def flush(self) -> None:
-        await self._node.flush()
+        await self.outbox.flush()
 
     async def has_unrouted_dead_letters(self) -> bool:
         return False  # they are routed immediately

@@ -16,7 +16,7 @@ from raftmq.core.records.batch_pieces import decode_pieces
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.partition_reader import FetchResult
 from raftmq.node.partition.stored_batches import report_skipped
-from raftmq.node.scheduling.memory_budget import Reservation
+from raftmq.node.scheduling.memory_budget import COPIES, Reservation
 from raftmq.node.scheduling.scheduler import collect_wait_s, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2
 
@@ -76,7 +76,7 @@ async def encode_paced(
         if header.codec == types_pb2.CODEC_KAFKA and not by_log:
             encoded.append(_encode_batch(row, header, by_log, partition_name))
             continue
-        size = stored + converted + header.raw_size
+        size = stored + converted + COPIES * header.raw_size
         if not encoded:
             await memory.acquire(size)
         elif converted >= max_bytes or waited_s > WAIT_MAX_S or not memory.try_resize(size):

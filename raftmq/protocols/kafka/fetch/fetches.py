@@ -77,9 +77,10 @@ class FetchHandler:
         self.sessions = FetchSessions(view.local_partitions.budget)
 
     async def fetch(self, request: request_types.Fetch, _version: int, session: KafkaSession) -> Response:
-        if is_metered := session.is_subject_to_quota:
-            await session.charge_request(_FETCH, 0)
         now_s = asyncio.get_running_loop().time()
+        max_bytes = min(max(request.max_bytes, 1), MAX_BYTES_MAX)
+        if is_metered := session.is_subject_to_quota:
+            max_bytes = int(min(max_bytes, await session.read_allowance(_FETCH)))
         cached = session.fetch_session
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             partitions, cached = self._begin_full_fetch(request, session, now_s)
@@ -89,10 +90,10 @@ class FetchHandler:
             return {"error_code": code}
         elif not (partitions := cached.partitions):
             return {}  # the client has forgotten the last partition, which ends the session
-        fetch = _Fetch(self._view, session, request, partitions, now_s)
+        fetch = _Fetch(self._view, session, request, partitions, now_s, max_bytes)
         responses = await fetch.run(self._timers)
         if is_metered:
-            await session.charge_response(_FETCH, fetch.size)
+            session.charge_response(_FETCH, fetch.size)
         return {"session_id": 0 if cached is None else cached.id, "responses": responses}
 
     def _begin_full_fetch(
@@ -159,6 +160,7 @@ class _Fetch:
         request: request_types.Fetch,
         partitions: Partitions,
         now_s: float,
+        max_bytes: int,
     ) -> None:
         self.size = 0
         """The bytes of records in the response."""
@@ -169,7 +171,7 @@ class _Fetch:
         self._is_read_committed = request.isolation_level == READ_COMMITTED
         self._visibility = Visibility.DECIDED if self._is_read_committed else Visibility.ALL
         self._memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
-        self._max_bytes = self._memory.affordable_bytes(min(max(request.max_bytes, 1), MAX_BYTES_MAX))
+        self._max_bytes = self._memory.affordable_bytes(max_bytes)
         self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
         self._began_s = now_s
         self._max_wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000

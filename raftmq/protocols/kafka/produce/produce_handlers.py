@@ -33,12 +33,13 @@ from raftmq.core.records.batch import (
 )
 from raftmq.core.records.kafka_compression import is_too_large
 from raftmq.core.records.record_check import check_decodable_if_small
-from raftmq.errors import CorruptBatch, KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
+from raftmq.errors import CorruptBatch, KeyRequired, NotReady, QuotaExceeded, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import with_kafka_sequences
 from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.node.scheduling.scheduler import WorkClass, is_budget_exhausted, pause, switch_work_class
+from raftmq.protocols.client_context import QUOTA_WAIT_S
 from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
 from raftmq.protocols.kafka.produce.append_order import AppendTurn
 from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, build_transaction_identity
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 
 ACKS = {-1: Acks.ALL, 0: Acks.NONE, 1: Acks.LEADER}
 ACKS_WAIT_MAX_MS = 120_000
+QUOTA_WAIT_SHARE = 2 / 3
+"""A request waits for its quota for this share of its timeout, so that its client gets a response and retries."""
 FEW = 16
 FEW_BYTES = 16 * 1024
 AT_ONCE = 1_000
@@ -240,13 +243,21 @@ class ProduceHandler:
         self, request: _Request, batch: _Batch, produce: broker_pb2.ProduceRequest, turn: AppendTurn
     ) -> None:
         """Append a batch with a Produce call, and end `turn` as soon as no later batch can overtake it."""
+        within_ms = request.timeout_ms + 1_000
+        loop = asyncio.get_running_loop()
+        quota_deadline_s = loop.time() + min(QUOTA_WAIT_S, QUOTA_WAIT_SHARE * request.timeout_ms / 1000)
         try:
             async with turn:
                 try:
-                    within_ms = request.timeout_ms + 1_000
-                    response = await request.session.call(rpc_methods.PRODUCE, produce, within_ms, on_routed=turn.end)
-                except (UnknownTopic, NotReady) as error:
-                    turn.end(error)  # otherwise the batches behind it would wait for the metadata one after another
+                    response = await request.session.call(
+                        rpc_methods.PRODUCE,
+                        produce,
+                        within_ms,
+                        on_routed=turn.end,
+                        quota_wait_s=quota_deadline_s - loop.time(),
+                    )
+                except (UnknownTopic, NotReady, QuotaExceeded) as error:
+                    turn.end(error)  # otherwise the batches behind it would wait one after another, or overtake it
                     raise
         except RaftmqError as error:
             self._finish(request, batch, error)

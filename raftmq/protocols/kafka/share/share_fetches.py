@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -17,7 +18,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
 from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.share_groups import share_group
-from raftmq.errors import RaftmqError
+from raftmq.errors import QuotaExceeded, RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.receive import BYTES_MAX
 from raftmq.node.queues.orphaned_leases import share_member_worker_name
@@ -89,7 +90,8 @@ class ShareFetchHandlers:
         results: _Results = defaultdict(dict)
         await self._start_acknowledgements(share, request, _without_quotas(session), results, "")
         if session.is_subject_to_quota:
-            await session.charge_request(rpc_methods.ACK, 0)
+            with suppress(QuotaExceeded):  # the acknowledgements have taken effect
+                await session.charge_request(rpc_methods.ACK, 0)
         return await self._respond(share, request, results)
 
     async def fetch(self, request: request_types.ShareFetch, _version: int, session: KafkaSession) -> Response:
@@ -107,12 +109,13 @@ class ShareFetchHandlers:
             request
         ):  # otherwise they share a log entry with the lease
             await acknowledging
+        max_bytes = min(max(request.max_bytes, 1), BYTES_MAX)
         if is_metered:
-            await session.charge_request(rpc_methods.RECEIVE, 0)
-        if request.share_session_epoch != CLOSE and request.max_records > 0:
-            size = await self._acquire_records(share, request, calls, results)
+            max_bytes = int(min(max_bytes, await session.read_allowance(rpc_methods.RECEIVE)))
+        if request.share_session_epoch != CLOSE and request.max_records > 0 and max_bytes:
+            size = await self._acquire_records(share, request, calls, results, max_bytes)
             if is_metered:
-                session.calls.quotas.charge_response(session.quota_principal, rpc_methods.RECEIVE, size)
+                session.charge_response(rpc_methods.RECEIVE, size)
         await acknowledging
         return await self._respond(share, request, results)
 
@@ -219,9 +222,14 @@ class ShareFetchHandlers:
     # -- acquiring ---------------------------------------------------------------------------------------------------
 
     async def _acquire_records(
-        self, share: ShareSession, request: request_types.ShareFetch, session: KafkaSession, results: _Results
+        self,
+        share: ShareSession,
+        request: request_types.ShareFetch,
+        session: KafkaSession,
+        results: _Results,
+        size: int,
     ) -> int:
-        """Lease records and add them to `results`. Return their size in bytes."""
+        """Lease up to `size` bytes of records and add them to `results`. Return their size in bytes."""
         sources = []
         for key in share.partitions:
             try:
@@ -231,7 +239,6 @@ class ShareFetchHandlers:
         share.turn += 1
         first = share.turn % max(1, len(sources))
         room = self._sessions.acquirable_count(share, 1 if share.expects_last_attempt else request.max_records)
-        size = min(max(request.max_bytes, 1), BYTES_MAX)
         wait_ms = min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
         acquisition = Acquisition(session, self._view.queues, share_member_worker_name(share.member_id))
         try:

@@ -201,7 +201,7 @@ class ShareSessions:
         share.bytes = size
 
     def _spare_bytes(self) -> int:
-        limit = self._budget.allowed_bytes // BUDGET_SHARE if self._budget.limit else 2**62
+        limit = self._budget.allowed_bytes // BUDGET_SHARE
         return limit - self._bytes
 
     def _release_if_leadership_lost(self) -> None:

@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Callable
 
 from raftmq.node.scheduling.client_timeout import ClientTimeout
-from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Flow
+from raftmq.node.scheduling.memory_budget import COPIES, MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.scheduler import Flow, is_budget_exhausted, pause
+from raftmq.node.scheduling.transfers import Transfer
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import Malformed
 
 IDLE_S = 600.0
@@ -21,14 +23,28 @@ ARRIVAL_S = 60.0
 CHUNK_BYTES = 64 * 1024
 """The size of one read."""
 _SIZE_BYTES = 4
+_PRODUCE = ApiKey.PRODUCE.to_bytes(2)
+
+
+class RequestTooLarge(Malformed):
+    def __init__(self, size: int, most: int) -> None:
+        super().__init__(f"the request size must be from 0 to {most} bytes, not {size}")
+        self.size = size
+
+
+class ProduceTooLarge(RequestTooLarge):
+    """The reader can go on once the request has been consumed with ``FrameReader.read_some``."""
 
 
 class FrameReader:
     """Reads length-prefixed Kafka requests from a stream. The callback `most` returns the maximum request size, and is
-    called for each request.
+    called for each request. `arrival` stands for the connection's input.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, budget: MemoryBudget, flow: Flow, most: Callable[[], int]) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, budget: MemoryBudget, flow: Flow, most: Callable[[], int], arrival: Transfer
+    ) -> None:
+        self._arrival = arrival
         self._flow = flow
         self._reader = reader
         self._budget = budget
@@ -86,7 +102,9 @@ class FrameReader:
         begin = self._buffer_position + _SIZE_BYTES
         size = int.from_bytes(self._buffer[self._buffer_position : begin], "big", signed=True)
         if not 0 <= size <= (most := self._max_request_bytes()):
-            raise Malformed(f"the request size must be from 0 to {most} bytes, not {size}")
+            self._buffer_position = begin
+            is_produce = size > 0 and self._buffer.startswith(_PRODUCE, begin)
+            raise (ProduceTooLarge if is_produce else RequestTooLarge)(size, most)
         memory = Reservation(self._budget, Purpose.REQUESTS)
         self._buffer_position = begin + size
         try:
@@ -100,12 +118,27 @@ class FrameReader:
             memory.resize(len(parts[0]))
             if size > 2 * CHUNK_BYTES and len(parts[0]) < CHUNK_BYTES:
                 await self._read_into(parts, CHUNK_BYTES)
-            await memory.acquire(size)
+            await memory.acquire(COPIES * size)
+            memory.transfer = self._arrival
             await self._read_into(parts, size)
+            memory.transfer = None
         except BaseException:
             memory.release()
             raise
         return b"".join(parts), memory
+
+    async def read_some(self, size: int) -> bytes:
+        """Return the next bytes of the stream, at least one and at most `size`. Raises TimeoutError or EOFError."""
+        if is_budget_exhausted():
+            await pause()
+        if not self.has_buffered_bytes:
+            async with ClientTimeout(ARRIVAL_S, self._flow):
+                self._buffer, self._buffer_position = await self._reader.read(CHUNK_BYTES), 0
+            if not self._buffer:
+                raise asyncio.IncompleteReadError(b"", size)
+        data = self._buffer[self._buffer_position : self._buffer_position + size]
+        self._buffer_position += len(data)
+        return data
 
     async def _read_into(self, parts: list[bytes], size: int) -> None:
         """Append to `parts` until they have `size` bytes."""

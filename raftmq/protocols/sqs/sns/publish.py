@@ -26,6 +26,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.exchange_routing import Headers
 from raftmq.node.broker.publish import TOPICS_MAX
+from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
@@ -47,8 +48,6 @@ from raftmq.protocols.sqs.stored_attributes import Label
 from raftmq.settings import QueueSettings
 from raftmq.v1 import exchanges_pb2, types_pb2
 
-BYTES_AT_ONCE = 2 * 1024 * 1024
-"""The maximum size of one request's copies that are in flight together."""
 FILTERED_AT_ONCE = 64 * 1024
 """Filters run on the event loop up to this product of message bytes and bindings, and in a thread beyond it."""
 
@@ -116,8 +115,8 @@ def _parse_message_with_id(session: SqsSession, topic: ExchangeRecord, params: J
 async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
     context = session.context
     size = sum(message.size for message in messages)
-    if context.calls.quotas.active:
-        await context.calls.quotas.wait_and_charge(session.quota_principal, rpc_methods.PUBLISH, size)
+    if session.is_subject_to_quota:
+        await session.charge_request(rpc_methods.PUBLISH, size)
     image = context.cluster.image
     routes = [
         context.view.routing.route(image.exchanges, topic.name, "", _routing_headers(message)) for message in messages
@@ -128,12 +127,11 @@ async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequenc
     chosen = deliveries(ways) if is_light else await asyncio.to_thread(deliveries, ways)
     if len(chosen) > TOPICS_MAX:
         raise PreconditionFailed(f"the message would go to {len(chosen)} queues, but the limit is {TOPICS_MAX}")
-    slots = asyncio.Semaphore(BYTES_AT_ONCE // max(1, size))
     limited = {name for name in chosen if _has_depth_limit(image, name)}
     deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
 
     async def deliver(queue: str) -> SqsError | None:
-        async with slots:
+        async with CopyReservation(context.calls.budget, size):
             return await _deliver_to_queue(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
 
     for names in (sorted(limited), [name for name in chosen if name not in limited]):

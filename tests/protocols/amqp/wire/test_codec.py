@@ -14,7 +14,7 @@ from pamqp import commands, encode, frame, header
 
 from raftmq.core.records.batch import check_records
 from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envelope
-from raftmq.protocols.amqp.records.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, serialize_record
+from raftmq.protocols.amqp.records.record_mapping import PROPERTIES_BYTES_MAX, envelope_of, record_parts
 from raftmq.protocols.amqp.wire import field_tables, methods
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.protocols.amqp.wire.message_envelope import Envelope, encode_exchange_and_key, encode_properties
@@ -37,7 +37,7 @@ def written(**properties: object) -> bytes:
 
 
 def record_of(envelope: Envelope, body: bytes = b"") -> types_pb2.Record:
-    (record,) = types_pb2.RecordSet.FromString(serialize_record(envelope, body)).records
+    (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(envelope, body))).records
     return record
 
 

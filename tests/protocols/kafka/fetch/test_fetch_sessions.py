@@ -221,7 +221,7 @@ def open_session(cache: FetchSessions, count: int, now_s: float = 0) -> Any:
 
 
 def test_fetch_session_rejects_another_principal_and_wraps_its_epoch_from_max_to_1() -> None:
-    cache = FetchSessions(MemoryBudget(0))
+    cache = FetchSessions(MemoryBudget())
     session = open_session(cache, 1)
     session.epoch = INT32_MAX
     assert cache.resume(session, "bob", request(0, session), 0) == NOT_FOUND
@@ -236,7 +236,7 @@ def test_fetch_session_cache_when_full_evicts_an_idle_session_or_an_old_one_with
     monkeypatch: pytest.MonkeyPatch, age_s: float, unused_s: float, partitions: int, is_evicted: bool
 ) -> None:
     monkeypatch.setattr(fetch_sessions, "SESSIONS_MAX", 1)
-    cache = FetchSessions(MemoryBudget(0))
+    cache = FetchSessions(MemoryBudget())
     first = open_session(cache, 2)
     cache.resume(first, "ann", request(0, first), age_s - unused_s)
     assert (open_session(cache, partitions, age_s) is not None, len(cache)) == (is_evicted, 1)
