@@ -20,6 +20,7 @@ PEER_METHODS = {
     "RecordDefinitions RegisterNode RegisterProcess ReportAclEnforcement SetShareGroup UnusedFor WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
     "queues": "Watch",
+    "quotas": "ReadDemands",
     "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies VerifyReplica",
     "recovery": "GiveUp GivenUp LeadAlone StandBack Survey",
 }

@@ -998,7 +998,7 @@ Global___ListPoliciesResponse: _TypeAlias = ListPoliciesResponse  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
-    """A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
+    """A client's per-second limits for the whole cluster. The nodes that it uses share them. Calls
     over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
     (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
     Cluster calls are not counted. A limit of 0 means unlimited.
@@ -1020,8 +1020,8 @@ class Quota(_message.Message):
     Work.
     """
     fetch_bytes_per_s: _builtins.int
-    """Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
-    size is known, so any excess throttles the next request or the stream's next response.
+    """Response bytes per second for Fetch, Subscribe, Receive and Work. A response has at most what
+    the quota allows or one batch, and any excess delays the next read.
     """
     requests_per_s: _builtins.int
     """Calls and stream messages per second. Admin and Cluster calls are free."""

@@ -58,12 +58,8 @@ async def pipeline(cluster: FrontEndCluster, node: int, topic: str) -> list[int 
         return await results(kafka, COUNT)
 
 
-def test_pipelined_kafka_and_amqp_writes_keep_their_order_when_throttled(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pipelined_kafka_and_amqp_writes_keep_their_order_when_throttled(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
-        for core in cluster.sim.node_cores:
-            monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         leader = await leader_of_new(cluster, "throttled")
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:
             await amqp.declare("slow")

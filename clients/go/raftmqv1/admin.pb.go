@@ -1855,7 +1855,7 @@ func (x *ListPoliciesResponse) GetPolicies() []*Policy {
 	return nil
 }
 
-// A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
+// A client's per-second limits for the whole cluster. The nodes that it uses share them. Calls
 // over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
 // (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
 // Cluster calls are not counted. A limit of 0 means unlimited.
@@ -1868,8 +1868,8 @@ type Quota struct {
 	// Request bytes per second for Produce, ProduceStream, Publish, PublishMany, AckAndPublish and
 	// Work.
 	ProduceBytesPerS uint64 `protobuf:"varint,2,opt,name=produce_bytes_per_s,json=produceBytesPerS,proto3" json:"produce_bytes_per_s,omitempty"`
-	// Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
-	// size is known, so any excess throttles the next request or the stream's next response.
+	// Response bytes per second for Fetch, Subscribe, Receive and Work. A response has at most what
+	// the quota allows or one batch, and any excess delays the next read.
 	FetchBytesPerS uint64 `protobuf:"varint,3,opt,name=fetch_bytes_per_s,json=fetchBytesPerS,proto3" json:"fetch_bytes_per_s,omitempty"`
 	// Calls and stream messages per second. Admin and Cluster calls are free.
 	RequestsPerS  uint64 `protobuf:"varint,4,opt,name=requests_per_s,json=requestsPerS,proto3" json:"requests_per_s,omitempty"`

@@ -135,6 +135,7 @@ PROCESSES = 13  # a node may register as an additional process of a host
 DEFAULT_QUEUE_TYPES = 14  # virtual hosts may have a default queue type
 REQUIRED_ACLS = 17  # the metadata may say that nodes must enforce ACLs, which older nodes would not obey
 APPLIED_DEFINITIONS = 17  # the metadata may list the entries of definitions files that the cluster has had
+SHARED_QUOTAS = 17  # a node may ask the others how much of a quota they need
 AWAITED_METADATA = 17  # the controller may ask a node to wait for a metadata version
 SESSION_KEYS = 17  # sessions are signed with a key that is not in the metadata, and that older nodes lack
 VIRTUAL_HOST_ACLS = 14  # the controller deletes the ACL rules of a virtual host together with it

@@ -190,8 +190,10 @@ class MemoryBudget:
 
         Unread responses and blocked messages cannot keep producers out, and a reserve is kept for small requests and
         for users who hold little. If the request `is_admitted` and needs room for its log entry, publishes and copies
-        do not count: they may all be waiting for the same.
+        do not count: they may all be waiting for the same. It always fits if no other entry waits.
         """
+        if is_admitted and not self.others():
+            return True
         unfinished = self.by_purpose[Purpose.RESPONSES] + self.by_purpose[Purpose.BLOCKED]
         least = self.capacity // LEAST_SHARE
         used = self.used_bytes - unfinished

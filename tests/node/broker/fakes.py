@@ -153,7 +153,7 @@ class FakeHost(FakeReplicas):
 
     def __init__(self, me: int, leaders: dict[int, int]) -> None:
         super().__init__()
-        self.me = NodeId(me)
+        self.me = ReplicaId(NodeId(me), StoreId(100 + me))
         self.leaders: dict[GroupId, NodeId] = {GroupId(g): NodeId(n) for g, n in leaders.items()}
         self.replicas: Any = self
         self.budget = MemoryBudget()
@@ -204,7 +204,7 @@ class FakeHost(FakeReplicas):
 
     def leads(self, group_id: GroupId) -> bool:
         self.on_leader_asked(group_id)
-        return self.leaders.get(group_id) == self.me
+        return self.leaders.get(group_id) == self.me.node
 
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
         leader = self.leaders.get(group_id)
@@ -322,7 +322,7 @@ class FakeHost(FakeReplicas):
     async def _pass(self, group_id: GroupId) -> None:
         if self.errors:
             raise self.errors.pop(0)
-        if self.leaders.get(group_id) != self.me:
+        if self.leaders.get(group_id) != self.me.node:
             raise NotLeader("this node does not lead the partition")
         if self.stuck:
             self.on_stuck()

@@ -234,7 +234,7 @@ async def test_describe_cluster_is_forwarded_once_and_only_to_known_nodes() -> N
 
 async def test_leadership_of_an_internal_topic_can_be_transferred(node: Node) -> None:
     await node.cluster.ensure_groups_topic(1_000)
-    node.host.leaders[GroupId(102)] = node.host.me
+    node.host.leaders[GroupId(102)] = node.host.me.node
     request = cluster_pb2.TransferLeaderRequest(topic=GROUPS_TOPIC, partition=1, to_node_id=2)
     await node.operators.TransferLeader(request)
     assert node.host.transfers == [(102, 2)]

@@ -46,7 +46,7 @@ def set_up_exchanges(*nodes: Node) -> None:
     """
     for node in nodes:
         if len(nodes) == 1:
-            node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me)
+            node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me.node)
         image = node.cluster.image
         for name, kind in (("dead", ExchangeKind.FANOUT), ("events", ExchangeKind.TOPIC)):
             image = image.replay(ExchangeDeclared(name, kind, ""))

@@ -211,7 +211,7 @@ async def test_produce_failure_in_one_partition_does_not_affect_the_others(pair:
 
 
 async def test_produce_that_fails_in_all_partitions_reports_an_unknown_outcome(node: Node) -> None:
-    node.host.leaders[GroupId(2)] = node.host.me
+    node.host.leaders[GroupId(2)] = node.host.me.node
     node.host.errors = [NotEnoughReplicas("x"), LeadershipLost("gone"), NotEnoughReplicas("y")]
     error = await rejection(node.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40))))
     assert (type(error), error.outcome) == (LeadershipLost, Outcome.UNKNOWN)
@@ -228,7 +228,7 @@ async def test_timed_out_multi_partition_produce_is_reported_as_written_only_if_
     node: Node, last: RaftmqError, outcome: Outcome
 ) -> None:
     """Otherwise the client would not resend what the other partitions rejected."""
-    node.host.leaders[GroupId(2)] = node.host.me
+    node.host.leaders[GroupId(2)] = node.host.me.node
     node.host.errors = [DeadlineExceeded("a replica is slow", outcome=Outcome.APPLIED) for _ in range(2)] + [last]
     error = await rejection(node.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40))))
     assert (type(error), error.outcome) == (DeadlineExceeded, outcome)

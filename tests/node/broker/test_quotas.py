@@ -16,12 +16,13 @@ from hypothesis import strategies as st
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.grpc_status import DETAILS_TRAILER
-from raftmq.common.ids import GroupId
+from raftmq.common.ids import GroupId, NodeId
 from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.exchanges import Binding, ExchangeDeclared, ExchangeKind, bind
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet
 from raftmq.errors import InvalidArgument, Outcome, QuotaExceeded
 from raftmq.node.broker.security import quotas as quotas_module
+from raftmq.node.broker.security.quota_shares import fair_share
 from raftmq.node.broker.security.quotas import (
     Quotas,
     QuotaTokenBucket,
@@ -30,6 +31,7 @@ from raftmq.node.broker.security.quotas import (
     quota_client_name,
 )
 from raftmq.node.controller.controller import Controller
+from raftmq.node.io_interfaces import Forward
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
@@ -74,7 +76,7 @@ class QuotaFixture:
     def __init__(self, *quotas: ClientQuotaSet) -> None:
         self.now = 0.0
         self.cluster = FakeCluster(1, image_of())
-        self.quotas = Quotas(cast(Controller, self.cluster), lambda: self.now)
+        self.quotas = Quotas(cast(Controller, self.cluster), NodeId(1), cast(Forward, None), lambda: self.now)
         self.set(*quotas)
 
     def set(self, *quotas: ClientQuotaSet) -> None:
@@ -98,6 +100,13 @@ def test_node_enforces_its_share_of_a_quota_and_sets_retry_after() -> None:
     setting.quotas.admit("app", LIST, 10)
     setting.quotas.admit("other", LIST, 10)
     assert setting.quotas.refused == {"requests_per_s": 1}
+
+
+@given(st.lists(st.floats(0, 3), max_size=8))
+def test_share_is_at_least_the_equal_one_and_leaves_the_others_what_is_fair(demands: list[float]) -> None:
+    share = fair_share(demands)
+    assert share >= 1 / (len(demands) + 1) - 1e-9
+    assert share + sum(min(demand, share) for demand in demands) == pytest.approx(1)
 
 
 def test_request_larger_than_the_quota_passes_and_is_charged_afterwards() -> None:
@@ -210,19 +219,19 @@ async def test_invalid_client_id_is_rejected_even_without_quotas(node: Node) -> 
 
 
 async def test_publish_to_several_topics_is_charged_once(node: Node) -> None:
-    node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me)
+    node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me.node)
     image = node.cluster.image.replay(ExchangeDeclared("events", ExchangeKind.FANOUT, ""))
     for topic in ("orders", "single"):
         for event in bind(image, "events", Binding(topic=topic)):
             image = image.replay(event)
     quota = ClientQuotaSet("app", requests_per_s=1, produce_bytes_per_s=1_000_000)
     node.cluster.image = replace(image, quotas={"app": quota})
+    node.calls.quotas._now = lambda: 0.0  # nothing is refilled
     request = exchanges_pb2.PublishRequest(exchange="events", records=[types_pb2.Record(value=b"v" * 1_000)])
     answer = await node.exchanges.Publish(request, metadata=metadata("app"))
     assert [result.topic for result in answer.results if not result.HasField("error")] == ["orders", "single"]
     [(_, buckets)] = node.calls.quotas._buckets.values()
-    paid = 1_000_000 / 3 - buckets["produce_bytes_per_s"]._tokens
-    assert paid == pytest.approx(request.ByteSize())
+    assert 1_000_000 / 3 - buckets["produce_bytes_per_s"].balance == pytest.approx(request.ByteSize())
     assert not node.calls.quotas.refused
 
 

@@ -86,8 +86,6 @@ def test_live_clients_get_on_and_a_dead_one_loses_its_message(seed):
         budgets = [node.local_partitions.budget for node in cluster.sim.node_cores]
         for budget in budgets:
             budget.capacity = workload.capacity
-        for node in cluster.sim.node_cores:
-            node.dispatcher.quotas._now = now
         kept_s = cluster.run(run(cluster, workload), limit_s=200)
         paused_s = sum(length_s for _, length_s in workload.pauses)
         assert kept_s <= CROWDS[workload.protocol].timeout_s + paused_s + REDELIVERY_S

@@ -10,6 +10,7 @@ from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.node.scheduling.crowds import CROWDS
 from tests.support.kafka.simulated import batch, by_partition, fetch_response, new_topic, now, one_node, produce
+from tests.support.protocols.simulated import front_end_cluster
 
 pytestmark = pytest.mark.extended
 
@@ -20,7 +21,6 @@ COUNT = 60
 @pytest.fixture
 def cluster():
     with one_node() as cluster:
-        cluster.sim.node_cores[0].dispatcher.quotas._now = now
         yield cluster
 
 
@@ -29,10 +29,49 @@ async def set_quota(cluster, **rates):
         await client.admin.set_quota("", **rates)
 
 
+@pytest.fixture
+def three_nodes():
+    with front_end_cluster() as cluster:
+        yield cluster
+
+
 @pytest.mark.parametrize("protocol", ["amqp", "sqs", "kafka"])
 @pytest.mark.parametrize("rate", [10_000, 200_000])
 @pytest.mark.parametrize("quota", ["produce_bytes_per_s", "fetch_bytes_per_s"])
 def test_backlog_passes_once_at_the_rate_of_the_quota(cluster, protocol, rate, quota):
+    assert 0.9 * SECONDS < transfer_s(cluster, protocol, rate, quota) < 1.15 * SECONDS
+
+
+@pytest.mark.parametrize("protocol", ["amqp", "sqs"])
+@pytest.mark.parametrize("quota", ["produce_bytes_per_s", "fetch_bytes_per_s"])
+def test_client_of_one_node_gets_the_whole_quota_of_the_cluster(three_nodes, protocol, quota):
+    assert 0.9 * SECONDS < transfer_s(three_nodes, protocol, 10_000, quota) < 1.15 * SECONDS
+
+
+@pytest.mark.parametrize(
+    ("pauses_s", "expected"),
+    [((0, 0), [300, 300]), ((0, 0, 0), [200, 200, 200]), ((0, 1), [540, 60]), ((0, 0, 0.5), [240, 240, 120])],
+)
+def test_nodes_divide_a_quota_by_what_the_client_asks_of_each(three_nodes, pauses_s, expected):
+    async def count_publishes(node, pause_s):
+        async with three_nodes.amqp(node) as amqp:
+            await amqp.declare("jobs")
+            published, end_s = 0, now() + SECONDS
+            while now() < end_s:
+                amqp.begin_publish("jobs", bytes(10_000))
+                await asyncio.gather(amqp.until_confirmed(), asyncio.sleep(pause_s))
+                published += 1
+            return published
+
+    async def publish():
+        await set_quota(three_nodes, produce_bytes_per_s=100_000)
+        return await asyncio.gather(*map(count_publishes, (1, 2, 3), pauses_s, strict=False))
+
+    assert three_nodes.run(publish()) == pytest.approx(expected, rel=0.06)
+
+
+def transfer_s(cluster, protocol, rate, quota):
+    """Return the time in which a backlog of a minute's quota passes through a queue, each message once."""
     bodies = [f"{number}.".encode().ljust(rate * SECONDS // COUNT, b"x") for number in range(COUNT)]
     received = []
 
@@ -52,8 +91,9 @@ def test_backlog_passes_once_at_the_rate_of_the_quota(cluster, protocol, rate, q
             consumer.cancel()
             return now() - began_s
 
-    assert 0.9 * SECONDS < cluster.run(transfer()) < 1.15 * SECONDS
+    seconds = cluster.run(transfer())
     assert sorted(received) == sorted(bodies)
+    return seconds
 
 
 def test_kafka_fetch_is_as_large_as_the_quota_allows_and_is_answered_at_once(cluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.common.ids import GroupId, NodeId
+from raftmq.common.ids import GroupId
 from raftmq.v1 import groups_pb2
 from tests.node.broker.cluster import Node
 
@@ -13,7 +13,7 @@ COORDINATORS = (GroupId(101), GroupId(102))
 
 def lead(node: Node) -> None:
     """Make the node the coordinator of all groups and the leader of all partitions."""
-    node.host.leaders |= dict.fromkeys((*COORDINATORS, GroupId(2)), NodeId(node.host.me))
+    node.host.leaders |= dict.fromkeys((*COORDINATORS, GroupId(2)), node.host.me.node)
 
 
 async def join(node: Node, member: str = "a", **values: Any) -> groups_pb2.HeartbeatResponse:

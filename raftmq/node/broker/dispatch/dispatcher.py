@@ -6,7 +6,6 @@ Requests and responses stay bytes at both ends, so that a forwarded call is not 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -103,7 +102,7 @@ class CallDispatcher:
         self._rng = rng
         self.set_admission_policy(admission)
         self.authenticator = authenticator
-        self.quotas = Quotas(controller, time.monotonic)
+        self.quotas = Quotas(controller, replicas.me.node, forwarder.forward_own_call)
         self.readers = Readers()
         self.connections = ConnectionTable(local_partitions.scheduler)
         self._open: dict[Stream, None] = {}

@@ -5,8 +5,8 @@
                    └──> charge one request and its bytes ──> serve ──> charge the response's bytes
 
 A bucket holds at most one second of tokens. Debt is repaid before anything else is admitted, so a request of any size
-passes eventually and the rate still holds. Quotas are cluster-wide, but each live node grants an equal share so that
-nodes need not coordinate. A client that uses only one node gets only that node's share.
+passes eventually and the rate still holds. Quotas are cluster-wide, and each node grants the share that
+``quota_shares`` gives it.
 
 A read waits before it is served and never afterwards, so no lease runs while the node holds a message back. Its size is
 limited to what the quota allows, so the debt exceeds half a second by at most one batch.
@@ -20,13 +20,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from math import inf
+from math import exp, inf
 from typing import Any
 
+from raftmq.common.ids import NodeId
 from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.errors import InvalidArgument, QuotaExceeded
+from raftmq.node.broker.security.quota_shares import ASK_EVERY_S, QuotaKey, QuotaShares
 from raftmq.node.controller.controller import Controller
+from raftmq.node.io_interfaces import Forward
 from raftmq.node.net.tls_sniffing import peer_host
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
@@ -36,6 +39,8 @@ CLIENTS_MAX = 10_000
 """Maximum number of clients with buckets. Beyond it, the least recently seen clients' buckets are reset."""
 READ_S = 0.5
 """A client that is not in debt may read at least as much as its quota allows in this time."""
+AVERAGE_S = 2.0
+"""The time constant of a bucket's moving average."""
 READ_BYTES_DEFAULT = 1024 * 1024
 """What the methods read if a request sets no ``max_bytes``."""
 
@@ -43,15 +48,18 @@ READ_BYTES_DEFAULT = 1024 * 1024
 class QuotaTokenBucket:
     """A token bucket that holds up to one second of tokens. It does no IO; times are monotonic seconds."""
 
-    __slots__ = ("_refilled_at", "_tokens")
+    __slots__ = ("_refilled_at", "_tokens", "taken_per_s")
 
     def __init__(self, rate: float, now: float) -> None:
+        self.taken_per_s = 0.0
+        """A moving average, as of the last call of ``wait_s``."""
         self._tokens = max(1.0, rate)
         self._refilled_at = now
 
     def wait_s(self, rate: float, now: float) -> float:
         """Return the seconds until the balance is positive, or 0 if it is. `rate` is in tokens per second, above 0."""
         self._tokens = min(max(1.0, rate), self._tokens + (now - self._refilled_at) * rate)
+        self.taken_per_s *= exp((self._refilled_at - now) / AVERAGE_S)
         self._refilled_at = now
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
@@ -63,12 +71,20 @@ class QuotaTokenBucket:
     def take(self, amount: float) -> None:
         """Take `amount` tokens, going into debt if necessary."""
         self._tokens -= amount
+        self.taken_per_s += amount / AVERAGE_S
+
+
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
 
 
 class Quotas:
     """Tracks and enforces the quotas of all clients on this node. ``now`` returns monotonic seconds."""
 
-    def __init__(self, controller: Controller, now: Callable[[], float]) -> None:
+    def __init__(
+        self, controller: Controller, me: NodeId, forward: Forward, now: Callable[[], float] = _loop_time
+    ) -> None:
+        self.shares = QuotaShares(controller, me, forward, self._demand_for, now)
         self.refused: Counter[str] = Counter()
         """Requests refused with QUOTA_EXCEEDED, by the quota's name."""
         self.delayed: Counter[str] = Counter()
@@ -107,10 +123,9 @@ class Quotas:
 
     def fetch_allowance(self, client: str) -> float:
         """Return how many bytes `client` may read now: 0 if it must wait, and infinity if it has no fetch quota."""
-        quota = self._quota_of(client)
-        if quota is None or not (rate := quota.fetch_bytes_per_s * self._node_share()):
+        if (limited := self._bucket(QuotaKey(client, FETCH_BYTES))) is None:
             return inf
-        bucket = self._bucket(client, quota, FETCH_BYTES, rate)
+        bucket, rate = limited
         return 0 if bucket.wait_s(rate, self._now()) else max(bucket.balance, READ_S * rate, 1)
 
     def limit_read(self, client: str, request: Any) -> bool:
@@ -178,38 +193,44 @@ class Quotas:
 
     def _longest_wait(self, client: str, method: AnyRpc, names: Sequence[str]) -> tuple[str, float]:
         """Return the exceeded quota for which the client must wait longest, and that wait in seconds, or ("", 0.0)."""
-        quota = self._quota_of(client)
-        if quota is None or method.free:
-            return "", 0.0
-        now = self._now()
-        share = self._node_share()
-        buckets = self._buckets_of(client, quota)
         worst = ("", 0.0)
-        for name in names:
-            rate = getattr(quota, name) * share
-            if rate and name in buckets:
-                wait_s = buckets[name].wait_s(rate, now)
+        for name in () if method.free else names:
+            if limited := self._bucket(key := QuotaKey(client, name)):
+                bucket, rate = limited
+                wait_s = min(
+                    bucket.wait_s(rate, self._now()), ASK_EVERY_S if self.shares.is_about_to_change(key) else inf
+                )
                 worst = (name, wait_s) if wait_s > worst[1] else worst
         return worst
 
     def charge(self, client: str, name: str, amount: int) -> None:
-        quota = self._quota_of(client)
-        if quota is not None and (rate := getattr(quota, name) * self._node_share()):
-            self._bucket(client, quota, name, rate).take(amount)
+        if limited := self._bucket(key := QuotaKey(client, name)):
+            bucket, rate = limited
+            bucket.wait_s(rate, self._now())  # refills it
+            bucket.take(amount)
+            self.shares.note_use(key, debt_s=bucket.wait_s(rate, self._now()))
 
-    def _bucket(self, client: str, quota: ClientQuotaSet, name: str, rate: float) -> QuotaTokenBucket:
-        buckets = self._buckets_of(client, quota)
-        if name not in buckets:
-            buckets[name] = QuotaTokenBucket(rate, self._now())
-        return buckets[name]
+    def _demand_for(self, key: QuotaKey) -> float:
+        """Return the fraction of a quota that its client wants on this node. A client in debt wants all of it."""
+        if key.client not in self._buckets or (limited := self._bucket(key)) is None:
+            return 0.0
+        bucket, rate = limited
+        return 1.0 if bucket.wait_s(rate, self._now()) else bucket.taken_per_s / rate * self.shares.share_of(key)
+
+    def _bucket(self, key: QuotaKey) -> tuple[QuotaTokenBucket, float] | None:
+        """Return the bucket of a quota and its rate on this node, or None if the client has no such quota."""
+        quota = self._quota_of(key.client)
+        if quota is None or not (limit := getattr(quota, key.name)):
+            return None
+        rate = limit * self.shares.share_of(key)
+        buckets = self._buckets_of(key.client, quota)
+        if key.name not in buckets:
+            buckets[key.name] = QuotaTokenBucket(rate, self._now())
+        return buckets[key.name], rate
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
         quotas = self._controller.image.quotas
         return quotas.get(client) or next(filter(None, map(quotas.get, (*_legacy_client_names(client), DEFAULT))), None)
-
-    def _node_share(self) -> float:
-        nodes = self._controller.image.nodes.values()
-        return 1 / max(1, sum(not node.fenced for node in nodes))
 
     def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, QuotaTokenBucket]:
         """Return the client's buckets. Setting its quota, even to the same values, resets them and clears any debt."""

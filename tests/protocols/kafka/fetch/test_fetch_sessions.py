@@ -34,7 +34,6 @@ from tests.support.kafka.simulated import (
     fetch,
     fetch_response,
     new_topic,
-    now,
     one_node,
     produce,
 )
@@ -190,17 +189,16 @@ def test_revoked_acl_applies_to_an_open_fetch_session(
     cluster.run(scenario())
 
 
-def test_new_quota_applies_to_an_open_fetch_session(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_quota_applies_to_an_open_fetch_session(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             session_id = (await fetch_response(kafka, topic, {0: 0}, session_epoch=0)).session_id
             await produce(kafka, topic, 0, LARGE)
             await client.admin.set_quota("test", fetch_bytes_per_s=len(LARGE) // 5)
-            began = now()
-            found = await fetch(kafka, topic, {}, session_id=session_id, session_epoch=1)
-            assert (len(found[0].records), round(now() - began)) == (len(LARGE), 4)
+            response = await fetch_response(kafka, topic, {}, session_id=session_id, session_epoch=1)
+            assert len(by_partition(response)[0].records) == len(LARGE)
+            assert round(response.throttle_time_ms, -3) == 4_000
             await client.admin.delete_quota("test")
 
     cluster.run(scenario())

@@ -358,25 +358,19 @@ def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
     cluster.run(scenario())
 
 
-def test_kafka_fetch_counts_in_stats_and_against_the_quota(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kafka_fetch_counts_in_stats_and_against_the_quota(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 2)
-        core = cluster.sim.node_cores[0]
-        monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, LARGE)
             await client.admin.set_quota("test", fetch_bytes_per_s=len(LARGE) // 5)
-            began = now()
-            await fetch(kafka, topic, {0: 0, 1: 0})
-            assert 4 <= now() - began < 5
+            assert 4_000 <= (await fetch_response(kafka, topic, {0: 0, 1: 0})).throttle_time_ms < 5_000
             await client.admin.delete_quota("test")
             (connection,) = cluster.sim.nodes[1].process.listeners[FRONT_END_PORTS["kafka_port"] + 1].connections
             (consumer,) = connection.activity.consumers()
             assert (consumer.topic, consumer.partitions) == (topic, [0, 1])
             assert (connection.activity.published, connection.activity.delivered) == (1, 1)
-        assert core.local_partitions.traffic.fetched[group_of(cluster, topic, 0)].records == 1
+        assert cluster.sim.node_cores[0].local_partitions.traffic.fetched[group_of(cluster, topic, 0)].records == 1
 
     cluster.run(scenario())
 

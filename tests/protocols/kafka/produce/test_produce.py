@@ -173,12 +173,9 @@ def test_revoking_a_write_acl_fails_the_next_produce_on_an_open_kafka_connection
     cluster.run(scenario())
 
 
-def test_throttled_kafka_batches_are_delayed_in_order(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_throttled_kafka_batches_are_delayed_in_order(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
-        monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await client.admin.set_quota("test", produce_bytes_per_s=10_000)
             began = now()

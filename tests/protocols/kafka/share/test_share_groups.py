@@ -286,8 +286,7 @@ async def test_share_consumer_keeps_the_settings_of_an_existing_queue_group(clus
 
 
 @simulated
-async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontEndCluster, monkeypatch: Any) -> None:
-    monkeypatch.setattr(cluster.sim.node_cores[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 200, {LOCK_DURATION: "2000"}) as member, cluster.grpc() as client:
         await client.admin.set_quota("test", fetch_bytes_per_s=100)
         try:

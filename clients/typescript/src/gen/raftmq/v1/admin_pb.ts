@@ -1011,7 +1011,7 @@ export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@_
   messageDesc(file_raftmq_v1_admin, 23);
 
 /**
- * A client's per-second limits for the whole cluster. Each live node allows an equal share. Calls
+ * A client's per-second limits for the whole cluster. The nodes that it uses share them. Calls
  * over the limit, and requests in a ProduceStream or PublishMany, fail with QUOTA_EXCEEDED
  * (RESOURCE_EXHAUSTED) and a time to wait. Other streams are slowed down instead. Admin and
  * Cluster calls are not counted. A limit of 0 means unlimited.
@@ -1037,8 +1037,8 @@ export type Quota = Message<"raftmq.v1.Quota"> & {
   produceBytesPerS: bigint;
 
   /**
-   * Response bytes per second for Fetch, Subscribe, Receive and Work. They are charged once their
-   * size is known, so any excess throttles the next request or the stream's next response.
+   * Response bytes per second for Fetch, Subscribe, Receive and Work. A response has at most what
+   * the quota allows or one batch, and any excess delays the next read.
    *
    * @generated from field: uint64 fetch_bytes_per_s = 3;
    */
