@@ -125,7 +125,7 @@ compare-readers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the three clients' work
 MINUTES ?= 10
 
 soak: $(STAMP) ## Run at full load for MINUTES (default 10), and check elections, memory use and stored records
-	@$(BIN)/raftmq bench soak --cluster --minutes $(MINUTES)
+	@$(BIN)/raftmq bench soak --cluster --duration $(MINUTES)m
 
 # The default experiments cover the most kinds of fault in under half an hour. An INVALID run, which is common on a busy
 # machine, is retried up to twice. After all experiments have run, `make chaos` fails unless each verdict is PASS or is

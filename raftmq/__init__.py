@@ -11,7 +11,7 @@ imported without gRPC.
 
 from typing import TYPE_CHECKING
 
-from raftmq import _aliases, _client_only, errors
+from raftmq import _client_only, errors
 from raftmq.errors import *  # noqa: F403  re-exports all errors
 from raftmq.errors import Outcome, RaftmqError
 
@@ -54,7 +54,6 @@ else:
 
 from raftmq.version import __version__
 
-_aliases.install()
 _client_only.install()
 
 __all__ = [

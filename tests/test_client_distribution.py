@@ -156,7 +156,7 @@ def test_client_distribution_installs_small_and_works_alone(repository: Path, tm
     size = sum(path.stat().st_size for path in packages.rglob("*"))
     assert count <= PACKAGES_MAX
     assert size <= BYTES_MAX
-    for arguments in (("-m", "raftmq"), ("-c", "import raftmq.sim"), ("-c", "import raftmq.chaos")):
+    for arguments in (("-m", "raftmq"), ("-c", "import raftmq.sim"), ("-c", "import raftmq.testing.chaos")):
         ended = subprocess.run([python, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)
         assert "is not part of raftmq-client" in ended.stderr.splitlines()[-1]
     sections = "tls: {client_certificates: false}\npermissions: {administrators: [admin, billing]}\n"

@@ -11,21 +11,15 @@ from typer.core import TyperGroup
 from raftmq.cli import output
 from raftmq.cli.duration_options import DurationMetavar, format_duration
 from raftmq.cli.exit_codes import EXIT_CODES_HELP
-from raftmq.cli.option_aliases import aliases_of
 from raftmq.version import __version__
 
 
 class RootGroup(TyperGroup):
-    """The top-level command. It gives all commands below it their option aliases and a uniform help layout.
+    """The top-level command. It gives all commands below it a uniform help layout.
 
     Commands, parameters and contexts are typed as Any because their classes come from click or from typer, depending on
     the version of typer.
     """
-
-    def __init__(self, **arguments: Any) -> None:
-        super().__init__(**arguments)
-        for command in _walk_commands(self):
-            command.params += [alias for option in command.params for alias in aliases_of(option)]
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, args)

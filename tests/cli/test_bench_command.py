@@ -29,7 +29,7 @@ CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "t
 async def test_bench_floor_command_reports_positive_hardware_baselines_with_ordered_latency_percentiles(
     raftmq_command: Command,
 ) -> None:
-    ended = await raftmq_command("bench", "floor", "--seconds", "0.1", "--json")
+    ended = await raftmq_command("bench", "floor", "--duration", "0.1s", "--json")
     assert ended.code == OK, ended.err
     assert all(figure["value"] > 0 for figure in ended.document["figures"])
     assert [one["p50"] <= one["p99"] <= one["maximum"] for one in ended.document["latencies"]] == [True] * 3

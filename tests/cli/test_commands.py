@@ -146,7 +146,7 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
         (("demo", "--key", "tail"), "requires --input FILE"),
         (("demo", "--input", "nothing.csv"), "nothing.csv is not a file"),
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
-        (("topic", "create", "orders", "--retention-ms", "9" * 20), "retention_ms must be at most"),
+        (("topic", "create", "orders", "--retention", "9ms" * 20), "retention_ms must be at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
         (("transaction", "abort", "billing"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),
@@ -184,7 +184,7 @@ async def test_produced_lines_are_printed_back_by_consume(client_command: Comman
 async def test_key_separator_splits_lines_into_key_and_value(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", "--key-separator", ":", stdin=b"k:v:w\nplain\n:x\n")
-    consumed = await client_command("consume", "orders", "--format", "json")
+    consumed = await client_command("consume", "orders", "--json")
     records = [json.loads(line) for line in consumed.out.splitlines()]
     assert [(r["offset"], r["key"], r["value"]) for r in records] == [(0, "k", "v:w"), (1, None, "plain"), (2, "", "x")]
     text = await client_command("consume", "orders", "--key-separator", "=")
@@ -222,14 +222,14 @@ async def test_produce_rejects_a_csv_row_whose_key_is_empty(
 
 async def test_produce_deletions_sends_a_tombstone_per_line(client_command: Command, cluster: Cluster) -> None:
     cluster.create("prices")
-    deleted = await client_command("produce", "prices", "--deletions", stdin=b"socks\n\nred hat")
+    deleted = await client_command("produce", "prices", "--tombstones", stdin=b"socks\n\nred hat")
     assert deleted.err == "2 records acknowledged: 2 in partition 0\n"
-    consumed = await client_command("consume", "prices", "--format", "json")
+    consumed = await client_command("consume", "prices", "--json")
     assert [(row["key"], row["value"]) for row in map(json.loads, consumed.out.splitlines())] == [
         ("socks", None),
         ("red hat", None),
     ]
-    refused = await client_command("produce", "prices", "--deletions", "--key-separator", ":")
+    refused = await client_command("produce", "prices", "--tombstones", "--key-separator", ":")
     assert "because each line is a key" in refused.err
 
 
@@ -276,7 +276,7 @@ async def test_produce_takes_the_key_from_a_named_json_field_or_csv_column(
     assert (produced.code, produced.err) == (OK, "2 records acknowledged: 2 in partition 0\n")
     produced = await client_command("produce", "orders", "--format", "json", "--key", "id", stdin=b'{"id":3}\n')
     assert produced.code == OK
-    consumed = await client_command("consume", "orders", "--format", "json")
+    consumed = await client_command("consume", "orders", "--json")
     records = [json.loads(line) for line in consumed.out.splitlines()]
     assert [(r["key"], json.loads(r["value"])) for r in records] == [
         ("1", {"id": "1", "name": "x\ny"}), ("2", {"name": "z", "id": "2"}), ("3", {"id": 3}),
@@ -322,7 +322,7 @@ async def test_header_values_and_key_separator_accept_non_utf8_bytes(client_comm
         "produce", "orders", "--header", f"name={latin_1}", "--key-separator", latin_1[-1], stdin=b"k\xe9v\n"
     )
     assert produced.code == OK, produced.err
-    (line,) = (await client_command("consume", "orders", "--format", "json")).out.splitlines()
+    (line,) = (await client_command("consume", "orders", "--json")).out.splitlines()
     record = json.loads(line)
     assert record["headers"] == [{"name": "name", "value_base64": base64.b64encode(b"caf\xe9").decode()}]
     assert (record["key"], record["value"]) == ("k", "v")
@@ -516,7 +516,7 @@ async def test_consume_follow_waits_for_new_records(client_command: Command, clu
 async def test_consume_prints_non_utf8_values_as_base64_in_json(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"\xff\xfe\n")
-    consumed = await client_command("consume", "orders", "--format", "json")
+    consumed = await client_command("consume", "orders", "--json")
     assert json.loads(consumed.out)["value_base64"] == "//4="
 
 
@@ -599,7 +599,7 @@ async def test_cluster_operations_can_be_started_awaited_cancelled_and_listed(
 
 async def test_add_node_dry_run_starts_no_operation(client_command: Command, cluster: Cluster) -> None:
     _, host, port = cluster.start_machine()
-    checked = await client_command("cluster", "add-node", "3", "--peer", f"{host}:{port}", "--check")
+    checked = await client_command("cluster", "add-node", "3", "--peer", f"{host}:{port}", "--dry-run")
     assert (checked.code, checked.out.splitlines()[0]) == (
         OK,
         "add_node 3: the operation is possible; no replica to move",
@@ -625,7 +625,7 @@ async def test_cluster_balance_previews_and_then_moves_replicas(client_command: 
         rpc_methods.CREATE_TOPIC, name="t", partitions=2, replication_factor=1, assignments=[{"node_ids": [1]}] * 2
     )
     cluster.edits["Balance"] = as_if_large
-    checked = await client_command("cluster", "balance", "--check")
+    checked = await client_command("cluster", "balance", "--dry-run")
     assert (checked.code, list(cluster.call(rpc_methods.LIST_OPERATIONS).operations)) == (OK, [])
     (move,) = cluster.results(rpc_methods.BALANCE)[0][1].operation.plan.moves
     assert "the operation is possible; 1 replica to move, 3.0 MB, about 10 minutes" in checked.out

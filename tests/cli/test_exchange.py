@@ -23,8 +23,8 @@ async def test_exchange_is_declared_bound_traced_published_to_and_deleted(
 ) -> None:
     for topic in ("mails", "audit"):
         cluster.create(topic)
-    await client_command("exchange", "declare", "spare", "--kind", "headers")
-    declared = await client_command("exchange", "declare", "events", "--kind", "topic", "--alternate", "spare")
+    await client_command("exchange", "declare", "spare", "--type", "headers")
+    declared = await client_command("exchange", "declare", "events", "--type", "topic", "--alternate", "spare")
     assert (declared.code, declared.out) == (OK, "declared: exchange events, topic, alternate spare, 0 bindings\n")
     bound = await client_command("exchange", "bind", "events", "--topic", "mails", "-k", "orders.*.created")
     assert (bound.code, bound.out) == (OK, "bound: exchange events, topic, alternate spare, 1 binding\n")
@@ -57,8 +57,8 @@ async def test_exchange_is_declared_bound_traced_published_to_and_deleted(
 
 
 async def test_redeclaring_an_exchange_with_another_type_fails_with_a_hint(client_command: Command) -> None:
-    await client_command("exchange", "declare", "events", "--kind", "topic")
-    refused = await client_command("exchange", "declare", "events", "--kind", "fanout")
+    await client_command("exchange", "declare", "events", "--type", "topic")
+    refused = await client_command("exchange", "declare", "events", "--type", "fanout")
     assert (refused.code, "ALREADY_EXISTS: exchange events already exists" in refused.err) == (REFUSED, True), (
         refused.err
     )
@@ -70,7 +70,7 @@ async def test_repeated_publish_with_the_same_message_id_appends_nothing(
     client_command: Command, cluster: Cluster
 ) -> None:
     cluster.create("t")
-    await client_command("exchange", "declare", "all", "--kind", "fanout")
+    await client_command("exchange", "declare", "all", "--type", "fanout")
     await client_command("exchange", "bind", "all", "-t", "t")
     lines = b"".join(b"%d\n" % number for number in range(1_200))
     for _ in range(2):
@@ -84,7 +84,7 @@ async def test_repeated_publish_with_the_same_message_id_appends_nothing(
 async def test_publish_command_with_deliver_at_prints_the_offsets_in_each_bound_topic(
     client_command: Command, cluster: Cluster
 ) -> None:
-    await client_command("exchange", "declare", "all", "--kind", "fanout")
+    await client_command("exchange", "declare", "all", "--type", "fanout")
     for topic in ("audit", "mails"):
         cluster.create(topic)
         await client_command("exchange", "bind", "all", "-t", topic)
@@ -107,7 +107,7 @@ async def test_publish_reports_which_topics_accepted_and_which_rejected(
 ) -> None:
     for topic in "ab":
         cluster.create(topic)
-    await client_command("exchange", "declare", "all", "--kind", "fanout")
+    await client_command("exchange", "declare", "all", "--type", "fanout")
     for topic in "ab":
         await client_command("exchange", "bind", "all", "-t", topic)
     cluster.reject("b", MessageTooLarge("1 MiB"))
@@ -119,7 +119,7 @@ async def test_publish_reports_which_topics_accepted_and_which_rejected(
 
 
 async def test_unroutable_publish_fails_unless_it_is_allowed(client_command: Command) -> None:
-    await client_command("exchange", "declare", "all", "--kind", "fanout")
+    await client_command("exchange", "declare", "all", "--type", "fanout")
     ended = await client_command("publish", "all", "--allow-unroutable", stdin=b"x\ny\n")
     assert (ended.code, "2 records reached no topic" in ended.err) == (OK, True)
     refused = await client_command("publish", "all", stdin=b"x\n")
@@ -158,6 +158,6 @@ async def test_request_command_prints_the_reply(client_command: Command, cluster
 async def test_request_command_times_out_without_a_reply(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
-    result = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")
+    result = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout", "50ms")
     assert result.code == 3
     assert "no reply in topic replies within" in result.err

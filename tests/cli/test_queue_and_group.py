@@ -27,7 +27,7 @@ OK = 0
 FAILED = 1
 USAGE = 2
 REFUSED = 4
-TIMEOUT_MS = "60000"
+TIMEOUT = "60s"
 KEPT_S = 30
 """So long the partitions of an --instance wait for it."""
 
@@ -99,11 +99,9 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     assert cells(listed)[0] == ["topic", "group", "backlog", "leased", "delayed", "parked", "version", "paused"]
     assert [row[:2] + row[-2:] for row in cells(listed)[1:]] == [["jobs", "mail", "2", "no"]]
 
-    parked = await command("queue", "receive", "jobs", "mail", "--max", "2", "--then", "park", "--wait-ms", TIMEOUT_MS)
+    parked = await command("queue", "receive", "jobs", "mail", "--max", "2", "--then", "park", "--wait", TIMEOUT)
     assert (parked.code, parked.out) == (OK, "0\n1\n")
-    taken = await command(
-        "queue", "receive", "jobs", "mail", "--json", "--wait-ms", "0"
-    )  # what is there needs no waiting
+    taken = await command("queue", "receive", "jobs", "mail", "--json", "--wait", "0")  # what is there needs no waiting
     assert (taken.document["offset"], taken.document["value"], taken.document["attempt"]) == (2, "2", 1)
     described = await command("queue", "describe", "jobs", "mail")
     assert cells(described)[1:] == [
@@ -131,10 +129,10 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     resumed = await command("queue", "resume", "jobs", "mail")
     assert (resumed.code, "is not paused, and its circuit breaker is closed in" in resumed.out) == (OK, True)
     piped = await command(
-        "queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--publish", "--", "tr", "1", "x"
+        "queue", "pipe", "jobs", "shout", "--max", "5", "--wait", TIMEOUT, "--publish", "--", "tr", "1", "x"
     )
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
-    failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
+    failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait", TIMEOUT, "--", "false")
     rules = ("breaker_failures=1", "breaker_pause_ms=3600000")
     assert (await command("queue", "set", "jobs", "other", *rules)).code == OK
     failed = await command(*failing)
@@ -162,7 +160,7 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     assert (sought.code, cells(sought)[1]) == (OK, ["0", "4"])
     recreated = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
     assert (recreated.code, cells(recreated)[1:]) == (OK, [["0", "0"], ["1", "0"]])
-    again = await command("queue", "receive", "jobs", "mail", "-p", "0", "--max", "2", "--wait-ms", TIMEOUT_MS)
+    again = await command("queue", "receive", "jobs", "mail", "-p", "0", "--max", "2", "--wait", TIMEOUT)
     assert again.out == "0\n1\n"
     purged = await command("queue", "purge", "jobs", "mail", "--yes")
     assert (purged.code, purged.out.split()[0], int(purged.out.split()[1]) > 0) == (OK, "purged", True)
@@ -176,7 +174,7 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
 
 @pytest.mark.integration
 async def test_queue_commands_extend_ack_release_and_retry_leased_messages_by_token(command: Command) -> None:
-    hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait-ms", TIMEOUT_MS, "--lease-ms", "3600000")
+    hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait", TIMEOUT, "--lease", "1h")
     held = await command(*hold, "--max", "4", "--worker", "[/me]", "-p", "0")
     assert held.code == OK
     tokens, values = zip(*(line.split(" ") for line in held.out.splitlines()), strict=True)
@@ -184,10 +182,10 @@ async def test_queue_commands_extend_ack_release_and_retry_leased_messages_by_to
     leased = await command("queue", "peek", "jobs", "mail", "--state", "leased")
     assert [row[:4] + row[5:6] for row in cells(leased)[1:]] == [["0", value, value, "1", "[/me]"] for value in values]
     for arguments in (
-        ("extend", tokens[3], "--lease-ms", "7200000"),
+        ("extend", tokens[3], "--lease", "2h"),
         ("ack", tokens[0]),
         ("release", tokens[1]),
-        ("retry", tokens[2], "--delay-ms", "3600000", "--error", "busy"),
+        ("retry", tokens[2], "--delay", "1h", "--error", "busy"),
         ("park", tokens[3], "--reason", "bad", "--error", "[/tmp/x] is not there"),
     ):
         assert (await command("queue", arguments[0], "jobs", "mail", *arguments[1:])).code == OK
@@ -220,7 +218,7 @@ async def test_queue_commands_skip_a_message_with_an_already_processed_deduplica
     """Two messages have the same order id, and it is processed once."""
     assert (await command("produce", "jobs", "-p", "1", "-H", "order=7", stdin=b"a\nb\n")).code == OK
     piped = await command(
-        "queue", "pipe", "jobs", "packing", "--max", "7", "--wait-ms", TIMEOUT_MS, "--processed-key", "header:order",
+        "queue", "pipe", "jobs", "packing", "--max", "7", "--wait", TIMEOUT, "--processed-key", "header:order",
         "--publish", "--", "sed", "s/^/packed /",
     )  # fmt: skip
     assert (piped.code, piped.err) == (
@@ -233,8 +231,8 @@ async def test_queue_commands_skip_a_message_with_an_already_processed_deduplica
     assert published.out == "a\nb\npacked a\n"
 
     held = await command(
-        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--then", "hold", "--wait-ms", TIMEOUT_MS,
-        "--lease-ms", "3600000",
+        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--then", "hold", "--wait", TIMEOUT,
+        "--lease", "1h",
     )  # fmt: skip
     tokens = [line.split()[0] for line in held.out.splitlines()]
     few = await command("queue", "ack", "jobs", "mail", *tokens, "--processed-key", "7")
@@ -261,9 +259,7 @@ async def test_produce_options_set_priority_delay_and_expiry(command: Command) -
     run = {"topic": "jobs", "partition": 1, "first_offset": 4, "last_offset": 5}
     assert once.document["scheduled"] == [run]
 
-    taken = await command(
-        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--json", "--wait-ms", TIMEOUT_MS
-    )
+    taken = await command("queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--json", "--wait", TIMEOUT)
     messages = [json.loads(line) for line in taken.out.splitlines()]
     assert [(message["value"], message["headers"]) for message in messages] == [
         ("urgent", []), ("plain", [{"name": "tenant", "value": "a"}])
@@ -271,10 +267,10 @@ async def test_produce_options_set_priority_delay_and_expiry(command: Command) -
     assert (await command("queue", "cancel", "jobs", "1", "3")).out == "cancelled for mail\n"
     delayed = await command("queue", "peek", "jobs", "mail", "--state", "delayed")
     assert [row[1:3] for row in cells(delayed)[1:]] == [["4", "one"], ["5", "two"]]
-    none = await command("queue", "receive", "jobs", "mail", "-p", "1", "--wait-ms", "0")
+    none = await command("queue", "receive", "jobs", "mail", "-p", "1", "--wait", "0")
     assert (none.out, "2 are delayed" in none.err) == ("", True)
     assert (await command("queue", "set", "jobs", "mail", "paused=true")).code == OK
-    paused = await command("queue", "receive", "jobs", "mail", "--wait-ms", "0")
+    paused = await command("queue", "receive", "jobs", "mail", "--wait", "0")
     assert (paused.out, "the group is paused; resume it" in paused.err) == ("", True)
 
 
@@ -293,7 +289,7 @@ async def test_queue_over_its_depth_limit_drops_the_oldest_and_reports_the_count
     await until(is_relieved)
     described = await command("queue", "describe", "jobs", "mail")
     assert [row[8:] for row in cells(described)[1:]] == [["overflowed"], ["4"], ["0"], ["4"]]
-    taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", TIMEOUT_MS)
+    taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait", TIMEOUT)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
     assert (refused.code, "sample_one_in is 1, but must be 2 to" in refused.err) == (
@@ -322,7 +318,7 @@ async def test_group_commands_reset_commit_describe_and_delete_offsets(command: 
     assert "no members" in described.out
     first = next(row for row in cells(described) if row[0] == "jobs/0")
     assert (first[1:4], first[-2:]) == (["1", "5", "4"], ["by", "ann"])
-    unread = await command("consume", "jobs", "-p", "0", "--from", "1", "--max", "1", "--format", "json")
+    unread = await command("consume", "jobs", "-p", "0", "--from", "1", "--max", "1", "--json")
     began = CLOCK.wall_ms()
     as_json = (await command("group", "describe", "readers", "--json")).document
     lags = [(one["partition"], one["lag"], one["metadata"]) for one in as_json["partitions"]]
@@ -376,7 +372,7 @@ async def test_consume_commits_printed_records_and_leaves_its_group_on_sigterm(
 
     assert (await command("topic", "create", "errands", "--partitions", "1")).code == OK
     assert (await command("produce", "errands", stdin=b"5\n")).code == OK
-    both = await command("consume", "jobs", "errands", "--group", "others", "--max", "6", "--format", "json")
+    both = await command("consume", "jobs", "errands", "--group", "others", "--max", "6", "--json")
     printed = [json.loads(line) for line in both.out.splitlines()]
     assert sorted((one["topic"], one["value"]) for one in printed) == [
         ("errands", "5"), *(("jobs", str(number)) for number in range(5))
@@ -386,7 +382,7 @@ async def test_consume_commits_printed_records_and_leaves_its_group_on_sigterm(
 @pytest.mark.integration
 async def test_static_member_rejoins_its_partitions_without_a_rebalance(command: Command, nodes: LocalCluster) -> None:
     notifications: list[Sequence[Partition]] = []
-    consume = ("consume", "jobs", "--group", "tills", "--instance", "till-1", "--max", "2", "--format", "json")
+    consume = ("consume", "jobs", "--group", "tills", "--instance", "till-1", "--max", "2", "--json")
     async with raftmq.connect(nodes.bootstrap) as client:
         async with client.producer("jobs") as producer:
             for _ in range(4):
@@ -426,7 +422,7 @@ async def test_consume_command_with_a_rack_is_assigned_a_partition_whose_replica
             await until(lambda: reads(other, 3))
             (node,) = topic.partitions[0].replicas
             member = ("--group", "near", "--assignor", "rack_aware", "--rack", nodes.config.node(node).rack)
-            read = await command("consume", "near", *member, "--max", "1", "--format", "json")
+            read = await command("consume", "near", *member, "--max", "1", "--json")
             assert [topic.partitions[partition].replicas for partition, _ in positions(read)] == [(node,)]
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 OK = 0
 REFUSED = 4
 UNAVAILABLE = 3
-TIMEOUT_MS = "60000"
+TIMEOUT = "60s"
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ async def read(command: Command, topic: str, count: int) -> list[str]:
 async def test_published_records_reach_the_topics_bound_to_the_exchange(command: Command) -> None:
     for topic in ("mails", "audit"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
-    assert (await command("exchange", "declare", "events", "--kind", "topic")).code == OK
+    assert (await command("exchange", "declare", "events", "--type", "topic")).code == OK
     for topic, pattern in (("mails", "orders.*.created"), ("audit", "#")):
         assert (await command("exchange", "bind", "events", "--topic", topic, "-k", pattern)).code == OK
     traced = await command("exchange", "trace", "events", "-k", "orders.eu.created", "--json")
@@ -56,7 +56,7 @@ async def test_queue_pipe_command_with_reply_sends_the_subprocess_output_back_to
     for topic in ("quotes", "replies"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
     asked, sold = await asyncio.gather(
-        command("request", "quotes", "an apple", "--reply-to", "replies", "--timeout-ms", TIMEOUT_MS),
+        command("request", "quotes", "an apple", "--reply-to", "replies", "--timeout", TIMEOUT),
         command(
             "queue",
             "pipe",
@@ -64,8 +64,8 @@ async def test_queue_pipe_command_with_reply_sends_the_subprocess_output_back_to
             "sellers",
             "--max",
             "1",
-            "--wait-ms",
-            TIMEOUT_MS,
+            "--wait",
+            TIMEOUT,
             "--reply",
             "--",
             "tr",
@@ -76,9 +76,7 @@ async def test_queue_pipe_command_with_reply_sends_the_subprocess_output_back_to
     assert (sold.code, sold.err) == (OK, "1 messages done\n")
     assert (asked.code, asked.out) == (OK, "An Apple\n")
     (await command("produce", "quotes", stdin=b"nobody asks\n"))
-    idle = await command(
-        "queue", "pipe", "quotes", "sellers", "--max", "1", "--wait-ms", TIMEOUT_MS, "--reply", "--", "cat"
-    )
+    idle = await command("queue", "pipe", "quotes", "sellers", "--max", "1", "--wait", TIMEOUT, "--reply", "--", "cat")
     assert (idle.code, idle.err) == (OK, "1 messages done\n")
     assert await read(command, "replies", 1) == ["An", "Apple"]
 

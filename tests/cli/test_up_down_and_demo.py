@@ -121,7 +121,7 @@ them."""
 async def test_overload_demo_accounts_for_every_record_as_accepted_rejected_or_of_unknown_outcome(
     raftmq_command: Command, cluster_file: Path, tmp_path: Path
 ) -> None:
-    ended = await raftmq_command("demo", "flash-sale", "--seconds", "2", "--json")
+    ended = await raftmq_command("demo", "flash-sale", "--duration", "2s", "--json")
     report = ended.document
     checks = {check["name"]: check["passed"] for check in report["checks"]}
     assert {name: checks[name] for name in CANNOT_FAIL_FOR_WANT_OF_TIME} == dict.fromkeys(

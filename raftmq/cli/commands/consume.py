@@ -116,10 +116,6 @@ async def consume(
         bool, typer.Option("--follow", "-f", help="Keep waiting for new records after reaching the end.")
     ] = False,
     partition: PartitionsOption = None,
-    form: Annotated[
-        Literal["text", "json"],
-        typer.Option("--format", hidden=True, help="An alias for --json."),
-    ] = "text",
     key_separator: Annotated[
         str,
         typer.Option(
@@ -143,7 +139,7 @@ async def consume(
     """
     begin = parse_start_position(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
-    line = _json_line if as_json or form == "json" else _text_line_formatter(parse_separator(key_separator))
+    line = _json_line if as_json else _text_line_formatter(parse_separator(key_separator))
     printer = _Printer(line, maximum, write_and_wait_for_reader if member.group else _write_to_stdout)
     try:
         async with target.client(RetryNotifier(", ".join(names), reads=True)) as client:

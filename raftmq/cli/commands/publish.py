@@ -40,7 +40,7 @@ async def publish(
     allow_unroutable: Annotated[
         bool,
         typer.Option(
-            "--allow-unroutable", help="Discard records that are not routed to any topic, instead of failing."
+            "--allow-unroutable/--mandatory", help="Discard records that are not routed to any topic, or fail."
         ),
     ] = False,
     acks: AcksOption = AcksName.ALL,

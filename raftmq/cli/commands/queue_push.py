@@ -47,7 +47,7 @@ async def push(
     creates: Annotated[
         bool,
         typer.Option(
-            "--create",
+            "--create/--no-create",
             help="Create the queue group if it is missing, instead of failing. It then sends all the topic's old "
             "messages.",
         ),

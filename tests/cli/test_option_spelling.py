@@ -1,4 +1,4 @@
-"""All commands spell the same thing in the same way, and the former spellings still work."""
+"""All commands spell the same thing in the same way."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import typer
 from typer.testing import CliRunner
 
 from raftmq.cli.main import SECTIONS, build, command_line_for
-from raftmq.cli.option_aliases import OLD_OPTIONS
 from raftmq.version import __version__
 
 
@@ -36,11 +35,11 @@ def test_all_commands_spell_their_options_consistently(commands: dict[str, Any])
     short_names: dict[str, str] = {}
     for path, command in commands.items():
         for option in command.params:
-            if option.param_type_name != "option" or option.hidden:
+            if option.param_type_name != "option":
                 continue
+            assert not option.hidden, (path, option.name)
             name, *short = option.opts
-            assert name not in OLD_OPTIONS, path
-            assert not option.secondary_opts, (path, name)
+            assert option.secondary_opts in ([], ["--mandatory"], ["--no-create"]), (path, name)
             assert not re.search(r"-(ms|seconds|minutes|hours|days)$", name), (path, name)
             assert (name == "--json") == (option.name == "as_json"), (path, name)
             assert (name == "--dry-run") == (option.name in ("dry_run", "check")), (path, name)
@@ -51,31 +50,11 @@ def test_all_commands_spell_their_options_consistently(commands: dict[str, Any])
 
 
 @pytest.mark.parametrize(
-    ("path", "old", "new"),
-    [
-        ("cluster balance", "--check", "--dry-run"),
-        ("exchange declare", "events --kind topic", "events --type topic"),
-        ("produce", "prices --deletions", "prices --tombstones"),
-        ("queue receive", "t g -p 1 --wait-ms 2000 --lease-ms=60000", "t g --partition=1 --wait 2s --lease 1m"),
-        ("queue set", "t g --dry-run --no-dry-run", "t g"),
-        ("publish", "events --mandatory", "events"),
-        ("queue push", "t g http://h --secret-file s --no-create", "t g http://h --secret-file s"),
-        ("topic alter", "t --retention-ms 7d", "t --retention 7d"),
-        ("bench soak", "--minutes 0.5", "--duration 30s"),
-        ("bench latency", "--seconds .5", "--duration 500ms"),
-        ("certs renew", "--days 2", "--valid-for 48h"),
-        ("chaos run", "kill-all --duration 120", "kill-all --duration 2m"),
-    ],
+    ("path", "arguments", "flag"),
+    [("publish", "events", "--mandatory"), ("queue push", "t g http://h --secret-file s", "--no-create")],
 )
-def test_old_cli_option_names_parse_to_the_same_values_as_the_new_names(
-    commands: dict[str, Any], path: str, old: str, new: str
-) -> None:
-    assert parsed(commands, path, old) == parsed(commands, path, new)
-
-
-def test_option_values_that_look_like_old_option_names_are_not_rewritten(commands: dict[str, Any]) -> None:
-    assert parsed(commands, "exchange declare", "e --kind topic --label --kind")["label"] == "--kind"
-    assert list(parsed(commands, "queue pipe", "t g -- x --wait-ms 5")["words"]) == ["x", "--wait-ms", "5"]
+def test_flag_that_names_the_default_changes_nothing(commands: dict[str, Any], path, arguments, flag) -> None:
+    assert parsed(commands, path, f"{arguments} {flag}") == parsed(commands, path, arguments)
 
 
 @pytest.mark.parametrize(
@@ -93,12 +72,11 @@ def test_an_invalid_duration_is_rejected(commands: dict[str, Any], arguments: st
         parsed(commands, "queue receive", f"t g {arguments}")
 
 
-def test_cli_help_groups_commands_into_sections_and_hides_bool_types_and_old_option_names() -> None:
+def test_cli_help_groups_commands_into_sections_and_hides_bool_types() -> None:
     overview = CliRunner().invoke(command_line_for(""), ["--help"]).output
     assert all(f" {title} " in overview for title in SECTIONS)
     receive = CliRunner().invoke(build(["help"]), ["help", "queue", "receive"]).output
     assert "[default: 1s]" in receive
-    assert "--wait-ms" not in receive
     assert "<bool>" not in overview + receive
 
 
