@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import math
-import re
-from decimal import Decimal
 from typing import Any, Self
 
 import typer
 
-_MILLISECONDS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
-_DURATION = re.compile(r"([0-9]{1,19}(?:\.[0-9]*)?|\.[0-9]+) ?(ms|s|m|h|d)?")
+from raftmq.common.durations import UNITS_MS, format_duration, parse_duration_ms
 
 
 class DurationMetavar(str):
@@ -25,11 +22,8 @@ class DurationMetavar(str):
         metavar.unit = unit
         return metavar
 
-
-def format_duration(amount: float, unit: str) -> str:
-    """Format `amount` of `unit` in the largest unit that represents it exactly."""
-    total = round(amount * _MILLISECONDS[unit])
-    return next(f"{total // size}{name}" for name, size in _MILLISECONDS.items() if total % size == 0) if total else "0"
+    def show(self, amount: float) -> str:
+        return format_duration(amount * UNITS_MS[self.unit])
 
 
 def duration_option(
@@ -40,20 +34,21 @@ def duration_option(
     A value needs its unit, because ``--wait 5`` could mean seconds or milliseconds. The exceptions
     are 0, and options in seconds.
     """
+    metavar = DurationMetavar(unit)
 
     def parse(text: str | float) -> float:
         if not isinstance(text, str):
             return text  # the parameter's default
-        match = _DURATION.fullmatch(text)
-        if match is None or not (match[2] or unit == "s" or Decimal(match[1]) == 0):
+        milliseconds = parse_duration_ms(text, unit)
+        if milliseconds is None or (milliseconds and unit != "s" and parse_duration_ms(text) is None):
             raise typer.BadParameter(f"'{text}' is not a duration with a unit, such as 500ms, 90s, 15m, 2h or 7d")
-        amount = Decimal(match[1]) * _MILLISECONDS[match[2] or unit] / _MILLISECONDS[unit]
+        amount = milliseconds / UNITS_MS[unit]
         if float(amount) < low:
-            raise typer.BadParameter(f"must be at least {format_duration(low, unit)}")
+            raise typer.BadParameter(f"must be at least {metavar.show(low)}")
         if float(amount) > high:
-            raise typer.BadParameter(f"must be at most {format_duration(high, unit)}")
+            raise typer.BadParameter(f"must be at most {metavar.show(high)}")
         if whole and amount != int(amount):
             raise typer.BadParameter(f"must be a multiple of 1{unit}")
         return int(amount) if whole else float(amount)
 
-    return typer.Option(flag, parser=parse, metavar=DurationMetavar(unit), help=help)
+    return typer.Option(flag, parser=parse, metavar=metavar, help=help)

@@ -9,7 +9,7 @@ import typer
 from typer.core import TyperGroup
 
 from raftmq.cli import output
-from raftmq.cli.duration_options import DurationMetavar, format_duration
+from raftmq.cli.duration_options import DurationMetavar
 from raftmq.cli.exit_codes import EXIT_CODES_HELP
 from raftmq.version import __version__
 
@@ -51,7 +51,7 @@ def _tidy_help(command: Any, ctx: Any) -> None:
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
         elif isinstance(parameter.metavar, DurationMetavar) and isinstance(parameter.default, int | float):
-            parameter.default = format_duration(parameter.default, parameter.metavar.unit)
+            parameter.default = parameter.metavar.show(parameter.default)
 
 
 def app() -> typer.Typer:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import typer
 
-_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
-_SPAN = re.compile(r"(\d+)([smhd])")
+from raftmq.common.durations import parse_duration_ms
+
 _HOUR_AND_NUMBER = re.compile(r"\d{4}-?\d\d-?\d\d.\d\d(?:(?::\d\d)?[.,]\d.*|-\d\d)")
 _SINCE_1970 = {10: 1, 13: 10**3, 16: 10**6, 19: 10**9}
 """Maps the number of digits of a Unix timestamp within `_YEARS` to its units per second."""
@@ -39,8 +39,8 @@ def parse_time(text: str, now: datetime, *, ahead: bool) -> datetime:
 
     With `ahead`, a span such as 15m is counted forwards from `now`, and otherwise backwards.
     """
-    if match := _SPAN.fullmatch(text):
-        span = timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
+    if (span_ms := parse_duration_ms(text)) is not None:
+        span = timedelta(milliseconds=int(span_ms))
         return now + span if ahead else now - span
     if text.isdecimal() and len(text) != len("20260131"):
         # Python would misread some Unix timestamps as dates that are centuries in the past.
@@ -68,7 +68,7 @@ def _local_to_utc(local: datetime) -> datetime:
 def parse_future_time_option(text: str | None, option: str) -> FutureTime | None:
     """Parse an option with a future time, or return None if it is not given. Raises typer.BadParameter."""
     epoch = datetime.fromtimestamp(0, UTC)
-    if text is not None and _SPAN.fullmatch(text):
+    if text is not None and parse_duration_ms(text) is not None:
         with contextlib.suppress(OverflowError):
             return FutureTime((parse_time(text, epoch, ahead=True) - epoch) // timedelta(milliseconds=1), from_now=True)
     moment = parse_time_option(text, option, ahead=True)
@@ -106,14 +106,6 @@ def guess_iso_time(digits: str) -> str:
     except ValueError, OverflowError:
         return ""
     return text if moment.year in _YEARS else ""
-
-
-def format_duration(milliseconds: int) -> str:
-    """Format a duration in the largest unit that represents it exactly, as in 7d, 90s or 1500 ms."""
-    seconds, rest = divmod(milliseconds, 1000)
-    if rest or not seconds:
-        return f"{milliseconds} ms"
-    return next(f"{seconds // size}{unit}" for unit, size in reversed(_SECONDS.items()) if seconds % size == 0)
 
 
 def format_timestamp(milliseconds: int) -> str:

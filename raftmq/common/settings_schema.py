@@ -23,6 +23,7 @@ from enum import Enum
 from functools import cache
 from typing import Any
 
+from raftmq.common.durations import UNITS_MS
 from raftmq.errors import InvalidArgument
 
 Value = int | bool | str
@@ -31,7 +32,6 @@ NUMBER_MAX = 2**62
 AGE_MAX_MS = 100 * 366 * 86_400_000
 """100 years. Longer times in requests are cut to this."""
 
-TIME_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _BYTES = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 _DECIMAL = {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
 _NUMBER = re.compile(r"(\d+) ?([a-zA-Z]*)")
@@ -100,7 +100,7 @@ class Setting:
         """Format a setting's value as text that `parse` accepts, in the largest unit that needs no fraction."""
         if isinstance(value, bool):
             return "true" if value else "false"
-        units = {SettingKind.MILLISECONDS: TIME_UNITS_MS, SettingKind.BYTES: _BYTES}.get(self.kind, {})
+        units = {SettingKind.MILLISECONDS: UNITS_MS, SettingKind.BYTES: _BYTES}.get(self.kind, {})
         if isinstance(value, str) or not units or not value:
             return str(value)
         unit, size = next((unit, size) for unit, size in reversed(units.items()) if value % size == 0)
@@ -122,7 +122,7 @@ class Setting:
             case SettingKind.BYTES:
                 units = {"": 1, **_BYTES, **_DECIMAL}
             case SettingKind.MILLISECONDS:
-                units = {"": 1, **TIME_UNITS_MS}
+                units = {"": 1, **UNITS_MS}
             case _:
                 units = {"": 1}
         number = _NUMBER.fullmatch(text)

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 from statistics import median_low
 
+from raftmq.common.durations import describe_duration
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.health import saturation
 from raftmq.health.merge_reports import Survey
@@ -392,7 +393,7 @@ def _expiring_certificates(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"expires in {format_duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
+        when = f"expires in {describe_duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
         text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew' or 'helm upgrade'"
         yield HealthFinding(text, node, is_urgent=left < timedelta(days=1))
 
@@ -405,18 +406,10 @@ def _clock_skew_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
             way = "ahead" if time_ms > middle else "behind"
             yield HealthFinding(
-                f"the clock of node {node} is {format_duration(abs(time_ms - middle))} {way} of the others': check "
+                f"the clock of node {node} is {describe_duration(abs(time_ms - middle))} {way} of the others': check "
                 f"time synchronization on its host",
                 node,
             )
-
-
-def format_duration(milliseconds: int) -> str:
-    """Format a duration, such as "4 s", "3 min", "2 h" or "5 days"."""
-    for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
-        if milliseconds >= size:
-            return f"{milliseconds // (size // 2)} {unit}"
-    return f"{milliseconds // 1000} s"
 
 
 def _unready_node_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:

@@ -146,7 +146,7 @@ async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
         (("demo", "--key", "tail"), "requires --input FILE"),
         (("demo", "--input", "nothing.csv"), "nothing.csv is not a file"),
         (("request", "quotes", "apple", "--reply-to", "quotes"), "must differ from the request topic"),
-        (("topic", "create", "orders", "--retention", "9ms" * 20), "retention_ms must be at most"),
+        (("topic", "create", "orders", "--retention", "9" * 20 + "ms"), "retention_ms must be at most"),
         (("certs", "client", "a/b"), "'a/b' is not a valid name"),
         (("transaction", "abort", "billing"), "--yes skips the confirmation"),
         (("status",), "'raftmq cluster status' shows the state"),

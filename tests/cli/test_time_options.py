@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftmq.cli.time_options import format_duration, guess_iso_time, parse_time
+from raftmq.cli.time_options import guess_iso_time, parse_time
+from raftmq.common.durations import format_duration
 from raftmq.core.records.batch import decode_records
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
@@ -16,7 +17,7 @@ from tests.support.client.cluster import Cluster
 
 @pytest.mark.parametrize(
     ("milliseconds", "expected"),
-    [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500 ms"), (0, "0 ms")],
+    [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500ms"), (0, "0")],
 )
 def test_duration_is_formatted_in_option_syntax(milliseconds: int, expected: str) -> None:
     assert format_duration(milliseconds) == expected

@@ -12,10 +12,10 @@ import typer
 from raftmq.cli import output, plan_formatting
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.time_options import format_duration
 from raftmq.client import Client
 from raftmq.client.admin.cluster import Cluster, GroupRecovery, RecoveryPlan
 from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
+from raftmq.common.durations import format_duration
 from raftmq.config import Address
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented
 

@@ -9,7 +9,8 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.client.admin.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
-from raftmq.health.assessment import format_duration, format_node_list
+from raftmq.common.durations import describe_duration
+from raftmq.health.assessment import format_node_list
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
 
@@ -87,7 +88,7 @@ def _connection_row(connection: ConnectionDescription) -> tuple[object, ...]:
         output.make_printable(connection.client_name[:40]) or "-",
         output.make_printable(", ".join(consumed[:CONSUMERS_SHOWN]) + more) or "-",
         f"{connection.unacknowledged:,}",
-        format_duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
+        describe_duration(connection.oldest_unacknowledged_ms) if connection.unacknowledged else "-",
         f"{connection.published_per_s:,.0f}",
         f"{connection.delivered_per_s:,.0f}",
     )

@@ -36,7 +36,7 @@ from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, 
 from raftmq.cli.commands.backup_bucket import show_points
 from raftmq.cli.commands.restore_selection import ExceptOption, OnlyOption, TopicSelection
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.cli.time_options import format_duration
+from raftmq.common.durations import format_duration
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
 from raftmq.core.records.state_machine import TopicKind

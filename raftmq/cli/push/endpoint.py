@@ -23,9 +23,9 @@ import aiohttp
 from aiohttp.http import HttpProcessingError
 from yarl import URL
 
-from raftmq.cli.duration_options import format_duration
 from raftmq.cli.push import status_line
 from raftmq.cli.push.tls import TlsFiles
+from raftmq.common.durations import format_duration
 
 RESPONSE_BYTES_MAX = 4_096
 RESPONSE_BODY_S = 1.0
@@ -106,7 +106,7 @@ class Endpoint:
             if status := status_line.last_response_status():
                 return PushResult(status, f"HTTP {status}")
             if isinstance(error, TimeoutError):
-                return PushResult(0, f"no response within {format_duration(self._timeout_ms, 'ms')}")
+                return PushResult(0, f"no response within {format_duration(self._timeout_ms)}")
             return PushResult(0, _classify_error(error))
         async with response:
             with suppress(aiohttp.ClientError, HttpProcessingError, OSError, EOFError):  # the status has decided

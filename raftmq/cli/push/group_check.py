@@ -5,12 +5,12 @@ from __future__ import annotations
 from shlex import join
 
 from raftmq.cli import output
-from raftmq.cli.duration_options import format_duration
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.push.worker import backoff_settings_of
 from raftmq.client import Client
 from raftmq.client.admin.queues import QueueGroupDescription
 from raftmq.client.retry import RetryPolicy
+from raftmq.common.durations import format_duration
 from raftmq.errors import UnknownQueueGroup
 
 CREATE_MS = 30_000
@@ -28,7 +28,7 @@ async def ensure_group_exists(client: Client, topic: str, group: str, *, creates
     description = description or await _create_group_by_polling(client, topic, group)
     if 0 <= (span_ms := retry_span_ms(description)) < SHORT_RETRIES_MS:
         command = join(("raftmq", "queue", "set", topic, group, *RETRY_FOR_DAYS))
-        span = format_duration(round(span_ms, -3), "ms")
+        span = format_duration(round(span_ms, -3))
         output.print_notice(
             f"a message that keeps failing is given up after about {span}; to retry for days, run: {command}"
         )

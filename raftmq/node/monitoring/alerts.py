@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from raftmq.common.auth.acl_rules import is_internal_topic_name
-from raftmq.health.assessment import ClusterSnapshot, count, findings, format_duration
+from raftmq.common.durations import describe_duration
+from raftmq.health.assessment import ClusterSnapshot, count, findings
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.monitoring.group_diagnostics import format_dead_letter_sources
 from raftmq.node.monitoring.runbooks import page_for
@@ -107,7 +108,7 @@ def consumer_group_alerts(groups: Iterable[monitoring_pb2.GroupActivity]) -> Ite
         lag_ms = group.lag_time.ToMilliseconds()
         if not group.lag or lag_ms < GRACE_PERIOD_MS:
             continue
-        waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {format_duration(lag_ms)} old."
+        waiting = f"Its lag is {count(group.lag, 'record')}, and the oldest is {describe_duration(lag_ms)} old."
         match group.progress:
             case monitoring_pb2.GROUP_PROGRESS_STUCK:
                 urgency = URGENCY_NOW
@@ -119,7 +120,7 @@ def consumer_group_alerts(groups: Iterable[monitoring_pb2.GroupActivity]) -> Ite
                 why = "No consumer is running"
             case _:
                 urgency = URGENCY_SOON
-                what = f"is {format_duration(lag_ms)} behind"
+                what = f"is {describe_duration(lag_ms)} behind"
                 why = "It consumes too slowly"
         yield Concern(
             urgency=urgency,

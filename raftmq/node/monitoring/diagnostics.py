@@ -13,6 +13,7 @@ from typing import Literal
 
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
+from raftmq.common.durations import describe_duration
 from raftmq.health import saturation
 from raftmq.health.assessment import (
     NOT_IN_CLUSTER,
@@ -21,7 +22,6 @@ from raftmq.health.assessment import (
     Level,
     count,
     findings,
-    format_duration,
     format_node_list,
     health,
 )
@@ -329,7 +329,7 @@ def explain_operation(operation: OperationDescription, now_ms: int) -> Explanati
     kind = operation.kind.replace("_", " ")
     done = operation.moves - operation.moves_left
     of = f"of node {operation.node_id}" if operation.node_id else f"of {operation.topic or 'the cluster'}"
-    evidence = [f"{kind} {of}, started {format_duration(max(0, now_ms - operation.started_ms))} ago"]
+    evidence = [f"{kind} {of}, started {describe_duration(max(0, now_ms - operation.started_ms))} ago"]
     if operation.moves:
         evidence.append(f"{done} of {count(operation.moves, 'replica')} moved")
     if operation.is_over:

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from shlex import quote
 
-from raftmq.health.assessment import Level, count, format_duration
+from raftmq.common.durations import describe_duration
+from raftmq.health.assessment import Level, count
 from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.node.monitoring.hanging_transactions import BlockedPosition
 from raftmq.node.monitoring.stuck_queues import cause_of
@@ -33,7 +34,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
     )
     lag = sum(part.lag for part in behind)
     oldest_ms = behind[0].lag_time.ToMilliseconds() if behind else 0
-    total_lag = f"{count(lag, 'record')} of lag" + (f", the oldest {format_duration(oldest_ms)} old" if lag else "")
+    total_lag = f"{count(lag, 'record')} of lag" + (f", the oldest {describe_duration(oldest_ms)} old" if lag else "")
     evidence = [f"{count(len(members), 'member')}; {total_lag}"]
     evidence += [_partition_line(part, now_ms) for part in behind[:PARTITIONS_SHOWN]]
     if not members:
@@ -52,10 +53,10 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
     if silent:
         member = silent[0]
         name = member.client_id or member.member_id
-        heard = format_duration(member.last_heard.ToMilliseconds())
+        heard = describe_duration(member.last_heard.ToMilliseconds())
         cause = f"member {name} has sent no heartbeat for {heard}, so its partitions are idle"
         left_ms = member.session_timeout.ToMilliseconds() - member.last_heard.ToMilliseconds()
-        steps = [(f"its partitions will be reassigned in {format_duration(max(0, left_ms))} unless it returns", "")]
+        steps = [(f"its partitions will be reassigned in {describe_duration(max(0, left_ms))} unless it returns", "")]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if any(member.revoking for member in members):
         cause = "the group is rebalancing: a partition moves once its previous owner has released it"
@@ -95,7 +96,7 @@ def _explain_slow_group(
     commits = [part.committed_at.ToMilliseconds() for part in compared if part.HasField("committed_at")]
     silence_ms = now_ms - max(commits) if commits else None
     if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
-        since = "yet" if silence_ms is None else f"for {format_duration(silence_ms)}"
+        since = "yet" if silence_ms is None else f"for {describe_duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
         look = "check the application's log, because it may be failing on the next record"
         return Explanation(Level.DEGRADED, cause, evidence, [(look, _peek_record_command(worst))])
@@ -118,10 +119,10 @@ def _peek_record_command(part: groups_pb2.GroupPartition) -> str:
 def _partition_line(part: groups_pb2.GroupPartition, now_ms: int) -> str:
     committed = "nothing committed"
     if part.HasField("committed_at"):
-        committed = f"committed {format_duration(max(0, now_ms - part.committed_at.ToMilliseconds()))} ago"
+        committed = f"committed {describe_duration(max(0, now_ms - part.committed_at.ToMilliseconds()))} ago"
     return (
         f"{part.topic}/{part.partition}: {count(part.lag, 'record')} behind, "
-        f"the oldest {format_duration(part.lag_time.ToMilliseconds())} old; {committed}"
+        f"the oldest {describe_duration(part.lag_time.ToMilliseconds())} old; {committed}"
     )
 
 
@@ -240,7 +241,7 @@ def explain_queue(
         ]
         return Explanation(Level.HEALTHY, cause, evidence, steps)
     if held_ms >= HELD_LONG_MS:
-        cause = f"the queue is not stuck, but a consumer has held a message for {format_duration(held_ms)}"
+        cause = f"the queue is not stuck, but a consumer has held a message for {describe_duration(held_ms)}"
         return Explanation(Level.HEALTHY, cause, evidence, [show_consumers])
     if ready > 10 * max(1, leased) and not settings.drain_per_s:
         cause = "consumers are active, but the backlog is large: there may be too few of them"
@@ -256,5 +257,5 @@ def explain_transient_queue(activity: monitoring_pb2.QueueActivity) -> Explanati
 def _explain_stuck(activity: monitoring_pb2.QueueActivity, evidence: list[str]) -> Explanation | None:
     if (stuck := cause_of(activity)) is None:
         return None
-    lasting = f"this has lasted for {format_duration(activity.state_for.ToMilliseconds())}"
+    lasting = f"this has lasted for {describe_duration(activity.state_for.ToMilliseconds())}"
     return Explanation(Level.DEGRADED, f"the queue {stuck.title}: {stuck.detail}", [*evidence, lasting], stuck.steps)

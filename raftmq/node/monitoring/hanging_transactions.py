@@ -9,10 +9,11 @@ from typing import Protocol
 from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
+from raftmq.common.durations import describe_duration
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import Method
 from raftmq.errors import RaftmqError
-from raftmq.health.assessment import Level, format_duration
+from raftmq.health.assessment import Level
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.v1 import broker_pb2, transactions_pb2
@@ -77,7 +78,7 @@ class HangingTransaction:
                 f"raftmq transaction abort {name}",
             ),
         ]
-        cause = f"{blocked}: transaction {self.transaction} has been open for {format_duration(self.open_ms)}"
+        cause = f"{blocked}: transaction {self.transaction} has been open for {describe_duration(self.open_ms)}"
         return Explanation(Level.DEGRADED, cause, list(evidence), steps)
 
 

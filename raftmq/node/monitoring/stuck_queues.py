@@ -5,9 +5,10 @@ from __future__ import annotations
 from shlex import quote
 from typing import NamedTuple
 
+from raftmq.common.durations import describe_duration
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policy_definitions import ALERT_AFTER
-from raftmq.health.assessment import count, format_duration
+from raftmq.health.assessment import count
 from raftmq.node.monitoring.queue_progress import ProgressSummary
 from raftmq.v1 import monitoring_pb2
 
@@ -96,7 +97,7 @@ def cause_of(row: monitoring_pb2.QueueActivity) -> Cause | None:
             return Cause(True, "has a blocked ordering key", f"{why}, and it blocks the messages with its key", steps)
         case monitoring_pb2.QUEUE_STATE_TOO_FEW_CONSUMERS:
             left = count(backlog + row.leased, "message")
-            oldest = format_duration(row.oldest_age.ToMilliseconds())
+            oldest = describe_duration(row.oldest_age.ToMilliseconds())
             why = f"messages arrive faster than they are finished: the backlog is {left}, the oldest {oldest} old{lost}"
             steps = [("add consumers, or make them faster", consumers), _raise_wait_limit_advice(row)]
             return Cause(False, "has too few consumers", why, steps)

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import Any, Literal
 
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
-from raftmq.common.settings_schema import TIME_UNITS_MS
-
-_DURATION = re.compile(rf"^(-?[0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(TIME_UNITS_MS)})$")
+from raftmq.common.durations import PATTERN, UNITS_MS, parse_duration_ms
 
 
 @dataclass(frozen=True)
@@ -26,15 +22,14 @@ class Duration:
         return core_schema.no_info_before_validator_function(self._parse, handler(source))
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        return {"anyOf": [handler(schema), {"type": "string", "pattern": _DURATION.pattern}]}
+        return {"anyOf": [handler(schema), {"type": "string", "pattern": f"^{PATTERN.pattern}$"}]}
 
     def _parse(self, value: object) -> object:
         if not isinstance(value, str):
             return value
-        match = _DURATION.fullmatch(value)
-        if match is None:
+        if (milliseconds := parse_duration_ms(value)) is None:
             raise ValueError(f"'{value[:40]}' is not a duration, such as 500ms, 5s, 15m or 2h")
-        amount = Decimal(match[1]) * TIME_UNITS_MS[match[2]] / TIME_UNITS_MS[self.unit]
+        amount = milliseconds / UNITS_MS[self.unit]
         return int(amount) if amount == int(amount) else float(amount)
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.auth.permissions import allow_everything
+from raftmq.common.durations import describe_duration
 from raftmq.health.assessment import ClusterSnapshot, Level
 from raftmq.health.types import (
     NodeLink,
@@ -15,7 +16,7 @@ from raftmq.health.types import (
     TopicDescription,
 )
 from raftmq.node.monitoring import diagnostics
-from raftmq.node.monitoring.diagnostics import Explanation, format_duration
+from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.node.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
@@ -252,7 +253,7 @@ def test_explain_queue_points_to_the_consumer_of_a_long_held_message() -> None:
 
 
 def test_durations_are_formatted_in_readable_units() -> None:
-    assert [format_duration(ms) for ms in (900, 119_000, 120_000, 7_200_000, 200_000_000)] == [
+    assert [describe_duration(ms) for ms in (900, 119_000, 120_000, 7_200_000, 200_000_000)] == [
         "0 s",
         "119 s",
         "2 min",

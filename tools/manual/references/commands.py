@@ -11,6 +11,7 @@ from typing import Any
 
 import typer.main
 
+from raftmq.cli.duration_options import DurationMetavar
 from raftmq.cli.main import build
 from tools.manual.markdown import code_block, escape, page, paragraphs, table
 
@@ -76,7 +77,8 @@ def _parameter_row(parameter: Any) -> tuple[str, str]:
     if parameter.required:
         notes.append("Required.")
     elif parameter.default and parameter.show_default is True and not callable(parameter.default):
-        notes.append(f"Default: `{_text(parameter.default)}`.")
+        show = parameter.metavar.show if isinstance(parameter.metavar, DurationMetavar) else _text
+        notes.append(f"Default: `{show(parameter.default)}`.")
     if parameter.envvar:
         notes.append(f"Environment variable: `{parameter.envvar}`.")
     return "<br>".join(f"`{name}`" for name in names).replace("|", "\\|"), " ".join(notes)

@@ -8,8 +8,9 @@ from copy import deepcopy
 from typing import Any
 
 from raftmq.common import rpc_methods
+from raftmq.common.durations import describe_duration
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
-from raftmq.health.assessment import count, format_duration
+from raftmq.health.assessment import count
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
 from raftmq.v1 import groups_pb2, transactions_pb2
 
@@ -146,7 +147,7 @@ async def abort_transaction(planning: PlanContext, request: transactions_pb2.Abo
         raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
     return Draft(
         f"Transaction {request.id} will be aborted after "
-        f"{format_duration(described.transaction.open_for.ToMilliseconds())}.",
+        f"{describe_duration(described.transaction.open_for.ToMilliseconds())}.",
         rpc_methods.ABORT_TRANSACTION,
         [request],
         lambda answers: "Aborted the transaction." if answers[0].was_open else "The transaction had already ended.",

@@ -11,9 +11,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
+from raftmq.common.durations import describe_duration
 from raftmq.common.rpc import Method
 from raftmq.errors import InvalidArgument, PreconditionFailed
-from raftmq.health.assessment import count, format_duration
+from raftmq.health.assessment import count
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
 from raftmq.v1 import cluster_pb2
 
@@ -76,7 +77,7 @@ async def _preview_operation[RequestT: Message](
     plan = (await planning.validate(method, request)).operation.plan
     size = sum(move.bytes for move in plan.moves)
     time_ms = plan.duration.ToMilliseconds()
-    cost = f"{size / 1e6:,.1f} MB, in about {format_duration(max(1000, time_ms))}"
+    cost = f"{size / 1e6:,.1f} MB, in about {describe_duration(max(1000, time_ms))}"
     verb = "moved" if any(move.from_node_id and move.to_node_id for move in plan.moves) else "added or removed"
     lines = [f"{count(len(plan.moves), 'replica')} will be {verb}: {cost}."]
     lines = lines if plan.moves else ["No replicas will be moved."]

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftmq.common import rpc_methods
+from raftmq.common.durations import describe_duration
 from raftmq.errors import RaftmqError
-from raftmq.health.assessment import count, format_duration
+from raftmq.health.assessment import count
 from raftmq.node.monitoring.plans.plan_builder import PlanContext
 from raftmq.settings import DepthLimit, QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2
@@ -65,7 +66,7 @@ def _topic_losses(counter: _Counter, before: TopicSettings, after: TopicSettings
 
     stops_keeping = before.keeps_unfinished and not after.keeps_unfinished and after.retention_ms and after.deletes
     if is_narrower("retention_ms") or stops_keeping:
-        age = format_duration(after.retention_ms)
+        age = describe_duration(after.retention_ms)
         yield f"Older records will be deleted permanently, once they are {age} old.", counter.records
     if is_narrower("retention_bytes"):
         size = f"{after.retention_bytes:,} bytes"
@@ -73,7 +74,7 @@ def _topic_losses(counter: _Counter, before: TopicSettings, after: TopicSettings
     if after.compacts and not before.compacts:
         yield "Log compaction will permanently delete all but the latest record of each key.", counter.records
     if _is_lower(after.unused_ms, before.unused_ms):
-        idle = format_duration(after.unused_ms)
+        idle = describe_duration(after.unused_ms)
         yield f"The topic and its records will be deleted once it has had no consumers for {idle}.", counter.records
     if _drops_more(after.depth, before.depth if _drops(before.depth) else DepthLimit()):
         yield "Records beyond the depth limit will be dropped.", partial(counter.records, _allowance(after.depth))
@@ -85,7 +86,7 @@ def _queue_losses(counter: _Counter, before: QueueSettings, after: QueueSettings
     if after.at_end == "drop" != before.at_end:
         yield "Messages that fail too often will be dropped instead of dead-lettered.", _none
     if _is_lower(_dropping_ttl_ms(after), _dropping_ttl_ms(before)):
-        age = format_duration(after.message_ttl_ms)
+        age = describe_duration(after.message_ttl_ms)
         yield f"Messages will be dropped once they are {age} old.", counter.waiting
     if drops_on_overflow(after) and _drops_more(
         after.depth, before.depth if drops_on_overflow(before) else DepthLimit()
