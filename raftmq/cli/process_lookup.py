@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
 import socket
 from contextlib import suppress
-from pathlib import Path
+
+import psutil
 
 from raftmq.config import Address
-
-_LISTEN = "0A"  # the kernel's number of the TCP state, as /proc/net/tcp prints it
 
 
 def bind_failure_reason(address: Address) -> str:
@@ -37,32 +35,20 @@ def bind_failure_reason(address: Address) -> str:
 def describe_port_owner(port: int) -> str | None:
     """Describe the process that listens on a TCP port, as in ``pid 123 (python -m something)``.
 
-    Returns None if it belongs to another user, or if there is no /proc.
+    Returns None if it belongs to another user.
     """
-    sockets = {f"socket:[{inode}]" for inode in _listening_inodes(port)}
-    if not sockets:
-        return None
-    for process in Path("/proc").iterdir():
-        if not process.name.isdecimal():
-            continue
-        with suppress(OSError):  # the process has ended meanwhile, or is another user's
-            if any(_read_link(link) in sockets for link in (process / "fd").iterdir()):
-                return f"pid {process.name} ({command_line(int(process.name))})"
+    with suppress(psutil.AccessDenied):  # macOS shows sockets only to root
+        for found in psutil.net_connections("tcp"):
+            if found.pid and found.status == psutil.CONN_LISTEN and found.laddr and found.laddr.port == port:
+                return f"pid {found.pid} ({command_line(found.pid)})"
     return None
-
-
-def _read_link(link: Path) -> str:
-    try:
-        return os.readlink(link)
-    except FileNotFoundError:  # the process has just closed this descriptor, and may still have others
-        return ""
 
 
 def command_line(pid: int) -> str:
     """Return a process's command line with spaces between the arguments, or "" if it cannot be read."""
     try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-    except OSError:
+        return " ".join(psutil.Process(pid).cmdline())
+    except psutil.Error:
         return ""
 
 
@@ -72,31 +58,15 @@ def has_ended(pid: int) -> bool:
     An empty command line does not prove this, because it disappears a moment before the sockets close.
     """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
+        process = psutil.Process(pid)
+        # A process is a zombie as soon as its main thread has exited, but its sockets stay open until the last one has.
+        return process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
+    except psutil.NoSuchProcess:
         return True
-    # A process is a zombie as soon as its main thread has exited, but its sockets stay open until the last one has.
-    state = fields[0]
-    threads = int(fields[17])
-    return state in ("Z", "X") and threads <= 1
 
 
 def children(pid: int) -> list[int]:
-    """Return the pids of a process's children, or none if there is no /proc."""
-    child_pids = []
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # the process has ended meanwhile
-            if int(file.read_bytes().rpartition(b")")[2].split()[1]) == pid:
-                child_pids.append(int(file.parent.name))
-    return sorted(child_pids)
-
-
-def _listening_inodes(port: int) -> set[str]:
-    inodes = set()
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with suppress(OSError):
-            for line in Path(table).read_text().splitlines()[1:]:
-                fields = line.split()
-                if fields[3] == _LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
-                    inodes.add(fields[9])
-    return inodes
+    try:
+        return sorted(child.pid for child in psutil.Process(pid).children())
+    except psutil.NoSuchProcess:
+        return []

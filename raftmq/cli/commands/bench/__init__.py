@@ -6,7 +6,7 @@ target_cluster.py       provides the cluster under test: a temporary one in a ne
 load_processes.py       runs loads in separate processes that start together
 load_generators.py      has the producers and consumers of those loads
 machine_baseline.py     measures the baseline: gRPC echo and fdatasync
-resource_usage.py       reads the nodes' CPU time, memory and disk writes from /proc
+resource_usage.py       reads the nodes' CPU time, memory and disk writes
 watched_node.py         runs the single node of ``scale``, and measures its freezes, writes and disk use
 bulk_data.py            fills that node with records, log entries, dead letters and deduplication ids
 result.py, markdown.py  format the results for the terminal and for documents

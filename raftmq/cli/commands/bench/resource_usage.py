@@ -1,20 +1,18 @@
-"""Samples the CPU time, memory and disk writes of processes from /proc, once per second."""
+"""Samples the CPU time, memory and disk writes of processes once per second."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
+
+import psutil
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.statistics import slope
 
 INTERVAL_SECONDS = 1.0
-_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 @frozen
@@ -48,21 +46,16 @@ class Usage:
 
 def read(pid: int) -> ResourceReading:
     """Read the counters of a process. Raises OSError if it does not exist."""
-    process = Path("/proc") / str(pid)
-    fields = (process / "stat").read_text().rpartition(")")[2].split()
-    # Fields 14 and 15 of proc(5); the first two, with the name in parentheses, are cut off.
-    ticks = int(fields[11]) + int(fields[12])
-    pages = int((process / "statm").read_text().split()[1])
-    return ResourceReading(time.monotonic(), ticks / _TICKS_PER_SECOND, pages * _PAGE_BYTES, _bytes_written(process))
-
-
-def _bytes_written(process: Path) -> int:
-    with suppress(OSError):  # a kernel without accounting, or another user's process
-        for line in (process / "io").read_text().splitlines():
-            name, _, value = line.partition(": ")
-            if name == "write_bytes":
-                return int(value)
-    return 0
+    try:
+        process = psutil.Process(pid)
+        cpu = process.cpu_times()
+        memory_bytes = process.memory_info().rss
+    except psutil.Error as error:
+        raise ProcessLookupError(str(error)) from error
+    written_bytes = 0
+    with suppress(psutil.Error, AttributeError):  # another user's process, or a system without this accounting
+        written_bytes = process.io_counters().write_bytes
+    return ResourceReading(time.monotonic(), cpu.user + cpu.system, memory_bytes, written_bytes)
 
 
 def summarise(name: str, readings: Sequence[ResourceReading], warm_up: float = 0.0) -> Usage:

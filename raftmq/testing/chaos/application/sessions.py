@@ -1,7 +1,8 @@
 """Finds a command's processes and connections in ``/proc``.
 
 Each command runs in a session of its own, whose id is the command's process id. A process group would not do, because
-wrappers such as ``timeout`` start new ones.
+wrappers such as ``timeout`` start new ones. psutil lists connections only by reading every descriptor of the machine,
+which is too slow for each traced call.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 _TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 """gRPC connects to an IPv4 address through an IPv6 socket."""
@@ -60,7 +63,7 @@ def _find_socket_inode(source_port: int, dialed_port: int) -> int:
 
 def _socket_holders(link: str) -> Iterator[tuple[Path, int]]:
     """Yield each descriptor of a socket with its session. The newest processes are the likeliest owners."""
-    for pid in sorted(_pids(), reverse=True):
+    for pid in sorted(psutil.pids(), reverse=True):
         with suppress(OSError):  # the process has ended, or belongs to another user
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(FileNotFoundError):
@@ -81,11 +84,7 @@ def signal_session(session: int, number: signal.Signals) -> None:
 
 
 def _process_groups_of(session: int) -> Iterator[int]:
-    for pid in _pids():
+    for pid in psutil.pids():
         with suppress(ProcessLookupError):
             if os.getsid(pid) == session:
                 yield os.getpgid(pid)
-
-
-def _pids() -> list[int]:
-    return [int(path.name) for path in Path("/proc").glob("[0-9]*")]

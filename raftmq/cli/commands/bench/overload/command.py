@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
+import psutil
 import typer
 
 from raftmq.cli import output
@@ -100,7 +101,7 @@ def overload(
     if pids and not external:
         raise typer.BadParameter("process ids are only for the nodes of --kafka or --amqp", param_hint="--pid")
     for pid in pids or ():
-        if not Path(f"/proc/{pid}").exists():
+        if not psutil.pid_exists(pid):
             raise typer.BadParameter(f"no process has the id {pid}", param_hint="--pid")
     cells = [
         ScenarioResult(protocol, scenario, skip_reason(protocol, scenario, is_external=bool(external)))
