@@ -403,7 +403,7 @@ class SnapshotHead:
     anchor: LogAnchor
     first_index: LogIndex
     base: bytes = b""
-    """The sender's encoded ``SegmentRow``, which describes what remains of the entries before ``raft_start``. It is
+    """The summary of the sender's compacted segment: what remains of the entries before ``raft_start``. It is
     empty if nothing readable remains."""
 
 

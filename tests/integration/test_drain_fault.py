@@ -25,8 +25,8 @@ async def test_undoing_a_chaos_drain_fault_that_timed_out_leaves_the_node_a_clus
             cluster = load.client.cluster
             await load.client.admin.create_topic(cluster_faults.TOPIC, partitions=4)
             for ends_before_healing in (False, True):
-                arena = SimpleNamespace(admin=load.client, rng=Random(0))
-                fault = cluster_faults.DrainNodeFault(DrainNode(fault="drain-node", at=0), arena)
+                run_context = SimpleNamespace(admin=load.client, rng=Random(0))
+                fault = cluster_faults.DrainNodeFault(DrainNode(fault="drain-node", at=0), run_context)
                 timing_out = patch.object(
                     fault, "_wait_for_operation", side_effect=DeadlineExceeded("it is still running")
                 )

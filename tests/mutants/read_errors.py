@@ -96,7 +96,7 @@ def unreadable_checkpoint_taken_for_lost(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_file_that_can_be_read_again_is_not_replaced_with_placeholders")
 def placeholders_replace_a_file_that_is_back(patch: Patch) -> None:
     """Placeholders replace a segment file that has become readable since it was examined."""
-    patch.setattr(Rewriter, "_reads_differently", lambda self, remains: False)
+    patch.setattr(Rewriter, "_reads_differently", lambda self, salvaged: False)
 
 
 @mutant(AREA, REPAIRS, "test_disk_that_refuses_all_reads_keeps_its_files_and_is_reported")
@@ -108,13 +108,13 @@ def file_replaced_with_an_unreadable_one(patch: Patch) -> None:
 @mutant(AREA, FILES, "test_damaged_file_is_not_split_while_it_is_absent")
 def absent_file_split(patch: Patch) -> None:
     """The catalog lists a link that could not be made, so the remains of its entries go with the first name."""
-    rewrite(patch, Rewriter, "_segment_for_missing_run", " or remains.content.length", "")
+    rewrite(patch, Rewriter, "_segment_for_missing_run", " or salvaged.content.length", "")
 
 
 @mutant(AREA, REPAIRS, "test_records_that_the_disk_refuses_to_read_cannot_be_given_up_and_return_with_the_disk")
 def own_unreadable_records_taken_for_lost(patch: Patch) -> None:
     """Records count as lost at their first read error."""
-    rewrite(patch, EntryCopyExchange, "fetch_missing_entries", "remains.content.whole is None", "False")
+    rewrite(patch, EntryCopyExchange, "fetch_missing_entries", "salvaged.content.whole is None", "False")
 
 
 @mutant(AREA, REPAIRS, "test_record_is_not_reported_lost_while_the_disk_with_its_only_good_copy_refuses_reads")

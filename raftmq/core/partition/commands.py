@@ -55,10 +55,10 @@ SWEEP_VERSION = 8
 the group settings that came with these features. Allowed from ``metadata.feature_gates.SWEEPS`` on.
 """
 TIMED_VERSION = 9
-"""Queue commands that make a group record first delivery times. Allowed from ``features.FIRST_DELIVERIES`` on."""
+"""Queue commands that make a group record first delivery times. Allowed from ``feature_gates.FIRST_DELIVERIES`` on."""
 DUE_VERSION = 10
 """Queue commands that need ``queues.settings.DUE_RULES``, have priorities above 9 or the sizes of values, or forget
-record ids. Allowed from ``features.DUE_TIMES`` on.
+record ids. Allowed from ``feature_gates.DUE_TIMES`` on.
 """
 MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""

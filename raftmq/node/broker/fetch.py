@@ -107,12 +107,12 @@ class FetchMethod:
         name = f"{topic.name}/{partition.partition}"
         (max_bytes, min_bytes), wait_ms = validate_limits(request), max_wait_ms(request)
         local_partitions, group, least = self._view.local_partitions, partition.group, Offset(request.min_offset)
-        sight = _SIGHTS[request.isolation]
-        if request.with_aborted and sight is Visibility.COMMITTED:
-            sight = Visibility.DECIDED
+        observation = _SIGHTS[request.isolation]
+        if request.with_aborted and observation is Visibility.COMMITTED:
+            observation = Visibility.DECIDED
         if request.any_replica and not self._view.replicas.leads(group):
             fetched = await local_partitions.fetch_replica(
-                group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), least, sight, memory
+                group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), least, observation, memory
             )
         else:
             if least:
@@ -120,11 +120,11 @@ class FetchMethod:
                     group, least, context.cap_to_remaining(max(wait_ms, MIN_OFFSET_WAIT_MS))
                 )
             fetched = await local_partitions.fetch(
-                group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight, memory=memory
+                group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), observation, memory=memory
             )
         batches = fetched.batches
         bounds = fetched.bounds
-        if sight is Visibility.ALL and not request.with_aborted:
+        if observation is Visibility.ALL and not request.with_aborted:
             batches = [batch for batch in batches if not is_marker(batch)]
         response = broker_pb2.FetchResponse(
             header=self._view.header(partition.group, bounds.term),

@@ -270,16 +270,16 @@ class GroupAdminService:
     async def describe_group(
         self, request: groups_pb2.DescribeConsumerGroupRequest, context: CallContext
     ) -> groups_pb2.DescribeConsumerGroupResponse:
-        at = self._groups.coordinator_of(request.group, create=False)
-        await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
-        group = self._coordinator.group(at, request.group)
+        raft_group = self._groups.coordinator_of(request.group, create=False)
+        await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
+        group = self._coordinator.group(raft_group, request.group)
         image = self._view.image
         response = groups_pb2.DescribeConsumerGroupResponse(
-            header=self._view.header(at),
+            header=self._view.header(raft_group),
             group=group.name,
             group_epoch=group.epoch,
             assignor=group.assignor.value,  # type: ignore[arg-type]
-            members=[self._describe_member(at, group, member) for _, member in sorted(group.members.items())]
+            members=[self._describe_member(raft_group, group, member) for _, member in sorted(group.members.items())]
             or _classic_members(group),
         )
         wanted = group_partitions(group, image)
@@ -296,7 +296,7 @@ class GroupAdminService:
             response.partitions.append(described)
         return response
 
-    def _describe_member(self, at: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
+    def _describe_member(self, raft_group: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
         names = self._groups.names()
         described = groups_pb2.GroupMember(
             member_id=member.member_id,
@@ -308,7 +308,7 @@ class GroupAdminService:
             revoking=group_partitions_by_topic(group.partitions_to_revoke(member.member_id), names),
         )
         described.session_timeout.FromMilliseconds(member.session_timeout_ms)
-        described.last_heard.FromMilliseconds(self._coordinator.silence_ms(at, group.name, member.member_id))
+        described.last_heard.FromMilliseconds(self._coordinator.silence_ms(raft_group, group.name, member.member_id))
         return described
 
     # -- ResetOffsets ----------------------------------------------------------------------------------------------
@@ -325,8 +325,8 @@ class GroupAdminService:
     async def reset_offsets(
         self, request: groups_pb2.ResetOffsetsRequest, context: CallContext
     ) -> groups_pb2.ResetOffsetsResponse:
-        at = self._groups.coordinator_of(request.group, create=False)
-        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        raft_group = self._groups.coordinator_of(request.group, create=False)
+        machine = await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         group = machine.groups.get(request.group) or ConsumerGroup(request.group)
         group.check_empty()
@@ -337,7 +337,7 @@ class GroupAdminService:
                 field="metadata",
             )
         bounds = await self._fetch_offset_bounds(request, topic, numbers, context)
-        response = groups_pb2.ResetOffsetsResponse(header=self._view.header(at))
+        response = groups_pb2.ResetOffsetsResponse(header=self._view.header(raft_group))
         positions: list[tuple[TopicPartition, Position]] = []
         for bound in bounds:
             key = TopicPartition(topic.topic_id, bound.partition)
@@ -348,7 +348,7 @@ class GroupAdminService:
             response.offsets.add(partition=bound.partition, before=before, after=after)
         if not request.dry_run:
             await self._coordinator.change(
-                at, request.group, SetOffsets(tuple(positions)), context.cap_to_remaining(LIMIT_MS)
+                raft_group, request.group, SetOffsets(tuple(positions)), context.cap_to_remaining(LIMIT_MS)
             )
         return response
 
@@ -376,10 +376,10 @@ class GroupAdminService:
     async def delete_offsets(
         self, request: groups_pb2.DeleteOffsetsRequest, context: CallContext
     ) -> groups_pb2.DeleteOffsetsResponse:
-        at = self._groups.coordinator_of(request.group, create=False)
+        raft_group = self._groups.coordinator_of(request.group, create=False)
         topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
         keys = tuple(TopicPartition(topic.topic_id, number) for number in self._partition_numbers(request.topic, topic))
-        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        machine = await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
         unread_in = 0
         if group is not None and group.size and self._view.image.cluster_version >= OFFSETS_LEFT:
@@ -389,16 +389,16 @@ class GroupAdminService:
                 )
             unread_in = group.generation
         await self._coordinator.change(
-            at, request.group, DeleteOffsets(keys, unread_in), context.cap_to_remaining(LIMIT_MS)
+            raft_group, request.group, DeleteOffsets(keys, unread_in), context.cap_to_remaining(LIMIT_MS)
         )
-        return groups_pb2.DeleteOffsetsResponse(header=self._view.header(at))
+        return groups_pb2.DeleteOffsetsResponse(header=self._view.header(raft_group))
 
     async def delete_group(
         self, request: groups_pb2.DeleteConsumerGroupRequest, context: CallContext
     ) -> groups_pb2.DeleteConsumerGroupResponse:
-        at = self._groups.coordinator_of(request.group, create=False)
-        await self._coordinator.change(at, request.group, DeleteGroup(), context.cap_to_remaining(LIMIT_MS))
-        return groups_pb2.DeleteConsumerGroupResponse(header=self._view.header(at))
+        raft_group = self._groups.coordinator_of(request.group, create=False)
+        await self._coordinator.change(raft_group, request.group, DeleteGroup(), context.cap_to_remaining(LIMIT_MS))
+        return groups_pb2.DeleteConsumerGroupResponse(header=self._view.header(raft_group))
 
 
 def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:

@@ -314,9 +314,9 @@ class GroupService:
     async def heartbeat(
         self, request: groups_pb2.HeartbeatRequest, context: CallContext
     ) -> groups_pb2.HeartbeatResponse:
-        at = self.coordinator_of(request.group, create=True)
-        self._reject_hung_member(at, request)
-        ids = self._topic_ids_by_name(at, request)
+        raft_group = self.coordinator_of(request.group, create=True)
+        self._reject_hung_member(raft_group, request)
+        ids = self._topic_ids_by_name(raft_group, request)
         if not self._view.controller.is_current():
             expect_known_topics(request, ids)
         beat = to_member_heartbeat(request, ids)
@@ -324,12 +324,12 @@ class GroupService:
             self._view.expect_cluster_version(RANGE_ASSIGNOR, "assignor")
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
         standing = await self._coordinator.heartbeat(
-            at, request.group, beat, wait_ms, context.cap_to_remaining(LIMIT_MS)
+            raft_group, request.group, beat, wait_ms, context.cap_to_remaining(LIMIT_MS)
         )
         names = {key.topic_id: name for key in standing.assigned if (name := self.names().get(key.topic_id))}
         names.update(standing.topics)
         response = groups_pb2.HeartbeatResponse(
-            header=self._view.header(at),
+            header=self._view.header(raft_group),
             member_epoch=standing.epoch,
             assigned=group_partitions_by_topic(standing.assigned, names),
         )
@@ -338,7 +338,7 @@ class GroupService:
         response.session_timeout.FromMilliseconds(standing.session_timeout_ms)
         return response
 
-    def _reject_hung_member(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> None:
+    def _reject_hung_member(self, raft_group: GroupId, request: groups_pb2.HeartbeatRequest) -> None:
         """Raise NotReady if a member has exceeded the consumer timeout, and another could take its partitions.
 
         The member is not removed at once, because it may use its partitions until its session expires.
@@ -346,7 +346,7 @@ class GroupService:
         processing_ms = read_duration_ms(request, "processing_time", 0, low=0, high=2**53)
         if request.leave or not 0 < self._consumer_timeout_ms <= processing_ms:
             return
-        group = self._coordinator.machine(at).groups.get(request.group)
+        group = self._coordinator.machine(raft_group).groups.get(request.group)
         if group is not None and any(member_id != request.member_id for member_id in group.members):
             raise NotReady(
                 f"the member has been processing one record or batch for {processing_ms} ms, but "
@@ -356,14 +356,14 @@ class GroupService:
                 retry_after_ms=HUNG_RETRY_MS,
             )
 
-    def _topic_ids_by_name(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
+    def _topic_ids_by_name(self, raft_group: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
         """Return the ids of the member's topics by name.
 
         Ids stored in the group take precedence over possibly stale metadata.
         """
         topics = self._view.image.topics
         ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
-        group = self._coordinator.machine(at).groups.get(request.group)
+        group = self._coordinator.machine(raft_group).groups.get(request.group)
         return ids if group is None else ids | {topic.name: topic.topic_id for topic in group.facts.values()}
 
     # -- offsets ---------------------------------------------------------------------------------------------------
@@ -376,24 +376,24 @@ class GroupService:
     async def commit_offsets(
         self, request: groups_pb2.CommitOffsetsRequest, context: CallContext
     ) -> groups_pb2.CommitOffsetsResponse:
-        at = self.coordinator_of(request.group, create=True)
+        raft_group = self.coordinator_of(request.group, create=True)
         if request.from_mirror and not await self._view.controller.catch_up(context.cap_to_remaining(LIMIT_MS) // 2):
             raise NotReady("this node cannot confirm that the topics are still mirrored: the controller is unreachable")
         wanted, refused = split_committable_offsets(request, self._view)
         errors: list[RaftmqError | None] = []
         if wanted:
-            errors = await self._commit(at, request, tuple(wanted), context)
+            errors = await self._commit(raft_group, request, tuple(wanted), context)
         names = self.names()
         for (key, _), error in zip(wanted, errors, strict=True):
             if error is not None:
                 refused.append(refused_offset(names.get(key.topic_id, ""), key.partition, error))
         if len(refused) == len(request.offsets) and len({rejected.error.reason for rejected in refused}) == 1:
             raise grpc_status.from_message(refused[0].error)
-        return groups_pb2.CommitOffsetsResponse(header=self._view.header(at), refused=refused)
+        return groups_pb2.CommitOffsetsResponse(header=self._view.header(raft_group), refused=refused)
 
     async def _commit(
         self,
-        at: GroupId,
+        raft_group: GroupId,
         request: groups_pb2.CommitOffsetsRequest,
         wanted: tuple[tuple[TopicPartition, Position], ...],
         context: CallContext,
@@ -403,9 +403,9 @@ class GroupService:
         commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
         if not request.HasField("transaction"):
             if request.member_id and not rewind and self._view.image.cluster_version >= FORWARDED_COMMITS:
-                group = self._coordinator.machine(at).groups.get(request.group)
+                group = self._coordinator.machine(raft_group).groups.get(request.group)
                 commit = replace(commit, forbids_rewind=group is not None and group.classic is not None)
-            return await self._coordinator.change(at, request.group, commit, context.cap_to_remaining(LIMIT_MS))
+            return await self._coordinator.change(raft_group, request.group, commit, context.cap_to_remaining(LIMIT_MS))
 
         transaction = request.transaction
 
@@ -416,7 +416,9 @@ class GroupService:
         epoch = transaction.producer_epoch
         commit = replace(commit, producer_id=producer_id, producer_epoch=epoch)
         timeout_ms = context.cap_to_remaining(LIMIT_MS)
-        return await self._coordinator.commit_transactional_offsets(at, request.group, commit, enlist, timeout_ms)
+        return await self._coordinator.commit_transactional_offsets(
+            raft_group, request.group, commit, enlist, timeout_ms
+        )
 
     def _route_fetch_offsets(self, request: groups_pb2.FetchOffsetsRequest) -> LeaderTarget:
         name = validate_group_name(request.group)
@@ -427,10 +429,10 @@ class GroupService:
     async def fetch_offsets(
         self, request: groups_pb2.FetchOffsetsRequest, context: CallContext
     ) -> groups_pb2.FetchOffsetsResponse:
-        at = self.coordinator_of(request.group, create=bool(request.member_id))
-        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        raft_group = self.coordinator_of(request.group, create=bool(request.member_id))
+        machine = await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
-        response = groups_pb2.FetchOffsetsResponse(header=self._view.header(at))
+        response = groups_pb2.FetchOffsetsResponse(header=self._view.header(raft_group))
         if group is None and request.member_id:
             raise UnknownMember(f"consumer group {request.group} has no members", field="member_id")
         if group is None:
@@ -513,8 +515,8 @@ class GroupService:
         response = groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header())
         if topic is None or not request.HasField("coordinator"):
             return response
-        at = topic.partitions[request.coordinator].group
-        machine = await self._coordinator.linearizable_state(at, context.cap_to_remaining(LIMIT_MS))
+        raft_group = topic.partitions[request.coordinator].group
+        machine = await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
         read = self._view.image.topics.get(request.topic)
         for name, group in sorted(machine.groups.items()):
             if request.topic and not (read and group.reads_topic(read.topic_id, read.name)):

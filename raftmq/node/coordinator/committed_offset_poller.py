@@ -131,13 +131,17 @@ class GroupPositions:
         topic_ids = sorted({key.topic_id for key in keys.values()})
         coordinators = image.topics[GROUPS_TOPIC].partitions
         answers = list[Mapping[TopicPartition, ConsumerProgress]]()
-        for answer in await gather_results(self._poll_coordinator(at.group, topic_ids) for at in coordinators):
+        for answer in await gather_results(
+            self._poll_coordinator(raft_group.group, topic_ids) for raft_group in coordinators
+        ):
             if isinstance(answer, RaftmqError):
                 raise answer
             answers.append(answer)
         for group, key in keys.items():
             needed = (answer[key].needed_by_members for answer in answers if key in answer)
-            self._member_holds.release(group, min([requests[group], *(at for at in needed if at is not None)]))
+            self._member_holds.release(
+                group, min([requests[group], *(raft_group for raft_group in needed if raft_group is not None)])
+            )
 
     async def poll_offsets(self) -> None:
         """Poll the group coordinators once for committed offsets. Raises RaftmqError if a coordinator does
@@ -172,17 +176,21 @@ class GroupPositions:
         """
         topic_ids = sorted({key.topic_id for key in wanted})
         failed: list[RaftmqError] = []
-        results = await gather_results(self._poll_coordinator(at, topic_ids) for at in coordinators)
-        for at, result in zip(coordinators, results, strict=True):
+        results = await gather_results(self._poll_coordinator(raft_group, topic_ids) for raft_group in coordinators)
+        for raft_group, result in zip(coordinators, results, strict=True):
             if isinstance(result, RaftmqError):
                 failed.append(result)
             else:
-                self._responses_by_coordinator[at] = _PolledOffsets(as_of, starts, frozenset(wanted), result)
-        answers = [self._responses_by_coordinator[at] for at in coordinators if at in self._responses_by_coordinator]
+                self._responses_by_coordinator[raft_group] = _PolledOffsets(as_of, starts, frozenset(wanted), result)
+        answers = [
+            self._responses_by_coordinator[raft_group]
+            for raft_group in coordinators
+            if raft_group in self._responses_by_coordinator
+        ]
         if len(answers) == len(coordinators):
             consumers = {
-                at: reduce(merge_progress, [answer.consumers.get(key, NOBODY) for answer in answers])
-                for key, at in wanted.items()
+                raft_group: reduce(merge_progress, [answer.consumers.get(key, NOBODY) for answer in answers])
+                for key, raft_group in wanted.items()
                 if all(key in answer.asked for answer in answers)
             }
             oldest = min(answers, key=lambda answer: answer.as_of)
@@ -204,11 +212,13 @@ class GroupPositions:
             if self._replicas.me in partition.replicas or self._replicas.me in partition.replicas_after
         }
 
-    async def _poll_coordinator(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, ConsumerProgress]:
-        leader = self._replicas.leader_of(at)
+    async def _poll_coordinator(
+        self, raft_group: GroupId, topic_ids: Sequence[int]
+    ) -> dict[TopicPartition, ConsumerProgress]:
+        leader = self._replicas.leader_of(raft_group)
         if leader is None:
-            raise NoLeader(f"no leader of Raft group {at} is known")
-        request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids)
+            raise NoLeader(f"no leader of Raft group {raft_group} is known")
+        request = groups_pb2.ReadPositionsRequest(coordinator=raft_group, topic_ids=topic_ids)
         if leader[0] == self._replicas.me.node:
             answer = await self.handle(request, ASK_WITHIN_MS)
         else:
@@ -226,12 +236,12 @@ class GroupPositions:
 
         Raises NotLeader, NoLeader, and NotReady if there may be readers that are not visible yet.
         """
-        at = GroupId(asked.coordinator)
-        replica = self._replicas.group(at)
+        raft_group = GroupId(asked.coordinator)
+        replica = self._replicas.group(raft_group)
         if replica is None or not isinstance(replica.machine, GroupsMachine):
-            raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
-        machine = await self._coordinator.linearizable_state(at, timeout_ms)
-        self._coordinator.expect_topics_up_to_date(at, asked.topic_ids)
+            raise NotLeader(f"this node is not the group coordinator for Raft group {raft_group}")
+        machine = await self._coordinator.linearizable_state(raft_group, timeout_ms)
+        self._coordinator.expect_topics_up_to_date(raft_group, asked.topic_ids)
         wanted = set(asked.topic_ids)
         known = filter(None, map(self._metadata.image.topic_by_id, asked.topic_ids))
         topics = [TopicMetadata(topic.name, topic.topic_id, len(topic.partitions)) for topic in known]

@@ -135,51 +135,51 @@ class Coordinator:
 
     # -- reads -----------------------------------------------------------------------------------------------------
 
-    def machine(self, at: GroupId) -> GroupsMachine:
-        """Return the consumer group state machine of the Raft group `at`. Raises NotLeader or NoLeader."""
-        machine = self.proposals.require_leader(at).machine
-        assert isinstance(machine, GroupsMachine), f"Raft group {at} is not a consumer group coordinator"
+    def machine(self, raft_group: GroupId) -> GroupsMachine:
+        """Return the consumer group state machine of `raft_group`. Raises NotLeader or NoLeader."""
+        machine = self.proposals.require_leader(raft_group).machine
+        assert isinstance(machine, GroupsMachine), f"Raft group {raft_group} is not a consumer group coordinator"
         return machine
 
-    async def linearizable_state(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
-        """Return the consumer group state machine of the Raft group `at`, after a read barrier that makes the read
+    async def linearizable_state(self, raft_group: GroupId, timeout_ms: int) -> GroupsMachine:
+        """Return the consumer group state machine of `raft_group`, after a read barrier that makes the read
         linearizable.
         """
-        await self._replicas.barrier(at, timeout_ms)
-        return self.machine(at)
+        await self._replicas.barrier(raft_group, timeout_ms)
+        return self.machine(raft_group)
 
-    def group(self, at: GroupId, name: str) -> ConsumerGroup:
+    def group(self, raft_group: GroupId, name: str) -> ConsumerGroup:
         """Return a consumer group. Raises NotLeader, NoLeader or UnknownGroup."""
-        group = self.machine(at).groups.get(name)
+        group = self.machine(raft_group).groups.get(name)
         if group is None:
             raise UnknownGroup(f"there is no consumer group {name}", field="group")
         return group
 
     def led_groups(self) -> list[ConsumerGroup]:
         """Return the consumer groups that this node coordinates, sorted by name."""
-        groups = (group for at in self._led_raft_groups() for group in self.machine(at).groups.values())
+        groups = (group for raft_group in self._led_raft_groups() for group in self.machine(raft_group).groups.values())
         return sorted(groups, key=lambda group: group.name)
 
-    def silence_ms(self, at: GroupId, name: str, member_id: str) -> int:
+    def silence_ms(self, raft_group: GroupId, name: str, member_id: str) -> int:
         """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
-        return self._current_sessions(at).silence_ms(name, member_id, self._clock.tick())
+        return self._current_sessions(raft_group).silence_ms(name, member_id, self._clock.tick())
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
-    async def change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> list[RaftmqError | None]:
+    async def change(self, raft_group: GroupId, name: str, change: Change, timeout_ms: int) -> list[RaftmqError | None]:
         """Replicate a change to the consumer group `name` through Raft, and return the result. A change that the
         current state already rules out is rejected without being proposed.
         """
-        self._expect_valid_change(at, name, change)
+        self._expect_valid_change(raft_group, name, change)
         try:
-            return await self.proposals.change(at, name, change, timeout_ms) or []
+            return await self.proposals.change(raft_group, name, change, timeout_ms) or []
         finally:
             if not isinstance(change, commands.Commit):
-                self._wake_waiting(at, name)
+                self._wake_waiting(raft_group, name)
 
-    def _expect_valid_change(self, at: GroupId, name: str, change: Change) -> None:
+    def _expect_valid_change(self, raft_group: GroupId, name: str, change: Change) -> None:
         """Reject a change that the group's state rules out, or that would give a share group's name to a new group."""
-        machine = self.machine(at)
+        machine = self.machine(raft_group)
         machine.validate_change(name, change)
         is_new = name not in machine.groups and not isinstance(change, commands.EndTransaction)
         if is_new and share_group(self._image(), name).exists:
@@ -190,7 +190,7 @@ class Coordinator:
             )
 
     async def heartbeat(
-        self, at: GroupId, name: str, heartbeat: MemberHeartbeat, wait_ms: int, timeout_ms: int
+        self, raft_group: GroupId, name: str, heartbeat: MemberHeartbeat, wait_ms: int, timeout_ms: int
     ) -> HeartbeatResult:
         """Apply a member's heartbeat, and respond as soon as its assignment differs from the partitions that it reports
         owning.
@@ -201,35 +201,35 @@ class Coordinator:
         """
         member_id = heartbeat.member.member_id
         if heartbeat.leave:
-            await self.change(at, name, commands.Leave(member_id), timeout_ms)
+            await self.change(raft_group, name, commands.Leave(member_id), timeout_ms)
             return HeartbeatResult(0, (), {}, heartbeat.member.session_timeout_ms, True)
-        change = self._heartbeat_command(at, name, heartbeat)
+        change = self._heartbeat_command(raft_group, name, heartbeat)
         if isinstance(change, commands.Join):
-            for other, begun in self._new_partition_commits(at):
+            for other, begun in self._new_partition_commits(raft_group):
                 if other == name:
-                    await self.change(at, name, begun, timeout_ms)
+                    await self.change(raft_group, name, begun, timeout_ms)
         if change is not None:
-            await self.change(at, name, change, timeout_ms)
-        member = self._member(at, name, heartbeat)
+            await self.change(raft_group, name, change, timeout_ms)
+        member = self._member(raft_group, name, heartbeat)
         deadline = asyncio.get_running_loop().time() + min(wait_ms, member.session_timeout_ms // 3) / 1000
-        self._expect_live_session(at, name, member_id)
-        self._current_sessions(at).note_heartbeat(
+        self._expect_live_session(raft_group, name, member_id)
+        self._current_sessions(raft_group).note_heartbeat(
             name, member_id, member.session_timeout_ms, self._clock.tick(), current_user()
         )
         while True:
-            result = self._heartbeat_result(at, name, heartbeat)
-            self._expect_live_session(at, name, member_id)
+            result = self._heartbeat_result(raft_group, name, heartbeat)
+            self._expect_live_session(raft_group, name, member_id)
             left_s = deadline - asyncio.get_running_loop().time()
             is_changed = result.epoch != heartbeat.epoch or not heartbeat.owned.issuperset(result.assigned)
             if is_changed or left_s <= 0:
                 return result
-            await self._wait_for_group_change(at, name, left_s)
+            await self._wait_for_group_change(raft_group, name, left_s)
 
-    def _heartbeat_command(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
+    def _heartbeat_command(self, raft_group: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
         """Return the command to replicate in response to a member's heartbeat (a join, a new subscription or a
         confirmed revocation), or None if the heartbeat changes nothing.
         """
-        group = self.machine(at).groups.get(name)
+        group = self.machine(raft_group).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
             if heartbeat.assignor and self._image().cluster_version >= ASSIGNOR_VOTES:
@@ -237,7 +237,7 @@ class Coordinator:
                     replace(member, vote=heartbeat.assignor), None, self._topic_metadata(member.topics, group)
                 )
             return commands.Join(member, heartbeat.assignor, self._topic_metadata(member.topics, group))
-        existing_member = self._member(at, name, heartbeat)
+        existing_member = self._member(raft_group, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
             raise StaleMember(
@@ -255,23 +255,23 @@ class Coordinator:
         )
         return commands.ConfirmRevocation(existing_member.member_id, heartbeat.epoch, given_up) if given_up else None
 
-    def _expect_live_session(self, at: GroupId, name: str, member_id: str) -> None:
-        if self._current_sessions(at).is_expiring(name, member_id):
+    def _expect_live_session(self, raft_group: GroupId, name: str, member_id: str) -> None:
+        if self._current_sessions(raft_group).is_expiring(name, member_id):
             raise NotReady(
                 "the member's session has expired, and it is being removed from the group: call again shortly",
                 field="member_id",
                 retry_after_ms=EXPIRING_RETRY_MS,
             )
 
-    def _member(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Member:
-        group = self.machine(at).groups.get(name)
+    def _member(self, raft_group: GroupId, name: str, heartbeat: MemberHeartbeat) -> Member:
+        group = self.machine(raft_group).groups.get(name)
         if group is None:
             raise UnknownMember(f"consumer group {name} has no members", field="member_id")
         return group.member(heartbeat.member.member_id, heartbeat.member.instance_id)
 
-    def _heartbeat_result(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
-        member = self._member(at, name, heartbeat)
-        group = self.machine(at).groups[name]
+    def _heartbeat_result(self, raft_group: GroupId, name: str, heartbeat: MemberHeartbeat) -> HeartbeatResult:
+        member = self._member(raft_group, name, heartbeat)
+        group = self.machine(raft_group).groups[name]
         assigned = group.assigned_partitions(member.member_id)
         names = {topic.topic_id: topic.name for topic in group.facts.values()}
         is_settled = group.is_settled(member.member_id)
@@ -280,7 +280,12 @@ class Coordinator:
     # -- transactions ----------------------------------------------------------------------------------------------
 
     async def commit_transactional_offsets(
-        self, at: GroupId, name: str, commit: commands.Commit, enlist: Callable[[], Awaitable[None]], timeout_ms: int
+        self,
+        raft_group: GroupId,
+        name: str,
+        commit: commands.Commit,
+        enlist: Callable[[], Awaitable[None]],
+        timeout_ms: int,
     ) -> list[RaftmqError | None]:
         """Commit a consumer group's offsets as part of a transaction, after calling `enlist` to add the group to that
         transaction.
@@ -291,55 +296,57 @@ class Coordinator:
         Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
         enlist again.
         """
-        self._expect_valid_change(at, name, commit)
-        enlistments = self._enlistments_of(at)
+        self._expect_valid_change(raft_group, name, commit)
+        enlistments = self._enlistments_of(raft_group)
         enlistment = enlistments.begin(commit.producer_id)
         try:
             await enlist()
-            self._enlistments_of(at)  # voids the enlistment if the term has changed
+            self._enlistments_of(raft_group)  # voids the enlistment if the term has changed
             if enlistment.is_void:
                 raise NotReady("the offsets were not committed, because the transaction may have just ended: try again")
-            return await self.change(at, name, commit, timeout_ms)
+            return await self.change(raft_group, name, commit, timeout_ms)
         finally:
             enlistments.end(enlistment)
 
-    async def end_transaction(self, at: GroupId, groups: Sequence[str], end: TransactionEnd, timeout_ms: int) -> None:
+    async def end_transaction(
+        self, raft_group: GroupId, groups: Sequence[str], end: TransactionEnd, timeout_ms: int
+    ) -> None:
         """Commit or abort the offsets that a producer's transaction has pending in the consumer groups `groups`.
 
         This is idempotent, and harmless for a group that no longer exists. Raises the errors of ``Proposals.change`` if
         the change cannot be replicated.
         """
-        self._enlistments_of(at).invalidate(end.producer_id)
+        self._enlistments_of(raft_group).invalidate(end.producer_id)
         change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
-        await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
+        await asyncio.gather(*(self.proposals.change(raft_group, name, change, timeout_ms) for name in groups))
 
-    def _enlistments_of(self, at: GroupId) -> Enlistments:
+    def _enlistments_of(self, raft_group: GroupId) -> Enlistments:
         """Return the tracker of the transactional offset commits that are waiting for their consumer group to be added
         to a transaction. There is one tracker per Raft term.
 
         Those of earlier terms are invalidated. Raises NotLeader or NoLeader.
         """
-        term = self.proposals.require_leader(at).node.term
-        known_term, enlistments = self._enlistments.get(at, (term, None))
+        term = self.proposals.require_leader(raft_group).node.term
+        known_term, enlistments = self._enlistments.get(raft_group, (term, None))
         if enlistments is None or known_term != term:
             if enlistments is not None:
                 enlistments.invalidate_all()
             enlistments = Enlistments()
-            self._enlistments[at] = term, enlistments
+            self._enlistments[raft_group] = term, enlistments
         return enlistments
 
     # -- waiting ---------------------------------------------------------------------------------------------------
 
-    async def _wait_for_group_change(self, at: GroupId, name: str, wait_s: float) -> None:
-        changed = self._change_events.setdefault((at, name), asyncio.Event())
+    async def _wait_for_group_change(self, raft_group: GroupId, name: str, wait_s: float) -> None:
+        changed = self._change_events.setdefault((raft_group, name), asyncio.Event())
         try:
             async with asyncio.timeout(wait_s):
                 await changed.wait()
         except TimeoutError:
             pass
 
-    def _wake_waiting(self, at: GroupId, name: str) -> None:
-        changed = self._change_events.pop((at, name), None)
+    def _wake_waiting(self, raft_group: GroupId, name: str) -> None:
+        changed = self._change_events.pop((raft_group, name), None)
         if changed is not None:
             changed.set()
 
@@ -364,39 +371,45 @@ class Coordinator:
         """
         now = self._clock.tick()
         led = self._led_raft_groups()
-        for at in self._sessions.keys() - set(led):
-            del self._sessions[at]
-            self._last_topic_checks.pop(at, None)
-            self._topics_with_initial_offsets.pop(at, None)
-        for at, name in list(self._change_events):
-            if at not in led:
-                self._wake_waiting(at, name)
-        for at, task in list(self._maintenance_tasks.items()):
+        for raft_group in self._sessions.keys() - set(led):
+            del self._sessions[raft_group]
+            self._last_topic_checks.pop(raft_group, None)
+            self._topics_with_initial_offsets.pop(raft_group, None)
+        for raft_group, name in list(self._change_events):
+            if raft_group not in led:
+                self._wake_waiting(raft_group, name)
+        for raft_group, task in list(self._maintenance_tasks.items()):
             if task.done():
-                del self._maintenance_tasks[at]
+                del self._maintenance_tasks[raft_group]
                 task.result()
-        for at in led:
-            if at not in self._maintenance_tasks and self.machine(at).groups and (due := self._due_commands(at, now)):
-                self._maintenance_tasks[at] = asyncio.create_task(self._propose_due(at, due), name=f"tend-groups-{at}")
+        for raft_group in led:
+            if (
+                raft_group not in self._maintenance_tasks
+                and self.machine(raft_group).groups
+                and (due := self._due_commands(raft_group, now))
+            ):
+                self._maintenance_tasks[raft_group] = asyncio.create_task(
+                    self._propose_due(raft_group, due), name=f"tend-groups-{raft_group}"
+                )
 
-    def _due_commands(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+    def _due_commands(self, raft_group: GroupId, now: Tick) -> list[tuple[str, Change]]:
         due: list[tuple[str, Change]] = []
-        for name, member_id, why in self._current_sessions(at).expired_members(
+        for name, member_id, why in self._current_sessions(raft_group).expired_members(
             now, self._scheduler.timeout_extension_s
         ):
             _log.info("group member expired", group=name, member=member_id, reason=why)
             due.append((name, commands.ExpireMember(member_id, why)))
         return (
             due
-            + self._topic_refresh_commands(at)
-            + self._new_partition_commits(at)
-            + self._empty_group_commands(at, now)
+            + self._topic_refresh_commands(raft_group)
+            + self._new_partition_commits(raft_group)
+            + self._empty_group_commands(raft_group, now)
         )
 
-    async def _propose_due(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
+    async def _propose_due(self, raft_group: GroupId, due: list[tuple[str, Change]]) -> None:
         """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
-        sessions = self._sessions.get(at)
-        changes = (self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due)
+        sessions = self._sessions.get(raft_group)
+        changes = (self.change(raft_group, name, change, COMMAND_TIMEOUT_MS) for name, change in due)
         answers = await gather_results(changes)
         for (name, change), answer in zip(due, answers, strict=True):
             is_decided = not isinstance(answer, RaftmqError) or isinstance(answer, UnknownMember | UnknownGroup)
@@ -405,31 +418,38 @@ class Coordinator:
 
     def _led_raft_groups(self) -> list[GroupId]:
         led = self._replicas.led_internal_groups.items()
-        return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
+        return sorted(
+            raft_group
+            for raft_group, replica in led
+            if isinstance(replica.machine, GroupsMachine) and replica.can_serve()
+        )
 
-    def _current_sessions(self, at: GroupId) -> Sessions:
+    def _current_sessions(self, raft_group: GroupId) -> Sessions:
         """Return the member sessions of the current Raft term. All sessions restart when the term changes."""
-        group = self.proposals.require_leader(at)
-        sessions = self._sessions.get(at)
+        group = self.proposals.require_leader(raft_group)
+        sessions = self._sessions.get(raft_group)
         if sessions is None or sessions.term != group.node.term:
-            sessions = self._sessions[at] = Sessions(
-                group.node.term, self.machine(at), self._clock.tick(), self.grace_ms
+            sessions = self._sessions[raft_group] = Sessions(
+                group.node.term, self.machine(raft_group), self._clock.tick(), self.grace_ms
             )
         return sessions
 
-    def _empty_group_commands(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
+    def _empty_group_commands(self, raft_group: GroupId, now: Tick) -> list[tuple[str, Change]]:
         """Return the commands that mark consumer groups without members as empty, and that expire them after the
         retention time.
 
         Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
         empty.
         """
-        if now < self._next_empty_group_check.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
+        if (
+            now < self._next_empty_group_check.get(raft_group, Tick(0))
+            or self._image().cluster_version < OFFSETS_EXPIRE
+        ):
             return []
-        self._next_empty_group_check[at] = Tick(now + REST_LOOK_MS)
-        machine = self.machine(at)
+        self._next_empty_group_check[raft_group] = Tick(now + REST_LOOK_MS)
+        machine = self.machine(raft_group)
         retention = UNUSED_GROUP_MS if self._offsets_retention_ms is None else self._offsets_retention_ms
-        log_tick = self.proposals.require_leader(at).stamp(now, self._clock.wall_ms()).log_tick
+        log_tick = self.proposals.require_leader(raft_group).stamp(now, self._clock.wall_ms()).log_tick
         due: list[tuple[str, Change]] = []
         unused: list[ConsumerGroup] = []
         for name, group in sorted(machine.groups.items()):
@@ -445,32 +465,32 @@ class Coordinator:
             unused = _dispensable_groups(unused, len(machine.groups))
         return due + [(group.name, commands.ExpireGroup(group.resting_since, log_tick - retention)) for group in unused]
 
-    def expect_topics_up_to_date(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in the Raft group `at`
+    def expect_topics_up_to_date(self, raft_group: GroupId, topic_ids: Iterable[int]) -> None:
+        """Raise NotReady unless this node knows the topics `topic_ids`, and all consumer groups in `raft_group`
         have been updated with the current topic metadata.
         """
         has_heard = all(map(self._image().has_seen_topic_creation, topic_ids)) and self._is_metadata_current()
-        if not has_heard or self._topic_refresh_commands(at):
+        if not has_heard or self._topic_refresh_commands(raft_group):
             raise NotReady("some consumer groups have not received the topic's metadata yet")
 
-    def _new_partition_commits(self, at: GroupId) -> list[tuple[str, Change]]:
+    def _new_partition_commits(self, raft_group: GroupId) -> list[tuple[str, Change]]:
         """Return the commits that start consumer groups at offset 0 in partitions that were added to their topics."""
         image = self._image()
-        if self._topics_with_initial_offsets.get(at) is image.topics or not self._is_metadata_current():
+        if self._topics_with_initial_offsets.get(raft_group) is image.topics or not self._is_metadata_current():
             return []
-        changes = initial_offset_commits(self.machine(at).groups.values(), image)
+        changes = initial_offset_commits(self.machine(raft_group).groups.values(), image)
         if not changes:
-            self._topics_with_initial_offsets[at] = image.topics
+            self._topics_with_initial_offsets[raft_group] = image.topics
         return changes
 
-    def _topic_refresh_commands(self, at: GroupId) -> list[tuple[str, Change]]:
+    def _topic_refresh_commands(self, raft_group: GroupId) -> list[tuple[str, Change]]:
         """Return commands that refresh outdated topic metadata in consumer groups, or none if this node's metadata may
         be stale.
         """
         image = self._image()
-        machine = self.machine(at)
+        machine = self.machine(raft_group)
         epochs = sum(group.epoch for group in machine.groups.values())
-        checked, checked_epochs = self._last_topic_checks.get(at, (None, 0))
+        checked, checked_epochs = self._last_topic_checks.get(raft_group, (None, 0))
         if (checked is image and checked_epochs == epochs) or not self._is_metadata_current():
             return []
         changes: list[tuple[str, Change]] = []
@@ -489,7 +509,7 @@ class Coordinator:
             if deleted or {topic.name: topic for topic in facts} != group.facts:
                 changes.append((name, commands.TopicsChanged(facts, deleted)))
         if not changes:
-            self._last_topic_checks[at] = (image, epochs)
+            self._last_topic_checks[raft_group] = (image, epochs)
         return changes
 
     def _topic_metadata(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:

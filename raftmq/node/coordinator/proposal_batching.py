@@ -48,31 +48,31 @@ class Proposals[ChangeT, ResultT]:
         """The number of entries proposed so far. `changes` counts the changes in them."""
         self.changes = 0
 
-    def require_leader(self, at: GroupId) -> Replica:
-        """Return this node's replica of the Raft group `at`, which must be the leader.
+    def require_leader(self, raft_group: GroupId) -> Replica:
+        """Return this node's replica of `raft_group`, which must be the leader.
 
         Raises NotLeader if it is not, and NoLeader until it has applied the first entry of its term.
         """
-        group = self._replicas.group(at)
+        group = self._replicas.group(raft_group)
         if group is None or not group.is_leader:
             raise NotLeader("this node is not the coordinator of this consumer group or transactional id")
         if not group.can_serve():
             raise NoLeader("the coordinator was just elected and is not ready yet: try again")
         return group
 
-    async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
+    async def change(self, raft_group: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
         """Replicate a change to the consumer group or transactional id `name`, and return the state machine's result.
 
         Raises the error with which the state machine rejects the change, NotLeader or NoLeader. The outcome is unknown
         after DeadlineExceeded or LeadershipLost.
         """
-        self.require_leader(at)
+        self.require_leader(raft_group)
         loop = asyncio.get_running_loop()
         size = len(self._encode([(name, change)])[1])
         waiting = _PendingProposal[ChangeT, ResultT](name, change, size, loop.create_future())
-        queue = self._pending_by_group.setdefault(at, [])
+        queue = self._pending_by_group.setdefault(raft_group, [])
         if not queue:
-            loop.call_soon(self._propose_pending, at)
+            loop.call_soon(self._propose_pending, raft_group)
         queue.append(waiting)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -83,30 +83,32 @@ class Proposals[ChangeT, ResultT]:
             raise result
         return result
 
-    def _propose_pending(self, at: GroupId) -> None:
-        """Batch the pending changes for the Raft group `at` into log entries, and propose them in order of arrival.
+    def _propose_pending(self, raft_group: GroupId) -> None:
+        """Batch the pending changes for `raft_group` into log entries, and propose them in order of arrival.
 
         The order is kept because tasks start in order of creation, and each proposes at once.
         """
         part: list[_PendingProposal[ChangeT, ResultT]] = []
         size = 0
-        for waiting in self._pending_by_group.pop(at):
+        for waiting in self._pending_by_group.pop(raft_group):
             if part and size + waiting.size > ENTRY_BYTES_MAX:
-                self._tasks.spawn(self._commit_batch(at, part))
+                self._tasks.spawn(self._commit_batch(raft_group, part))
                 part = []
                 size = 0
             part.append(waiting)
             size += waiting.size
-        self._tasks.spawn(self._commit_batch(at, part))
+        self._tasks.spawn(self._commit_batch(raft_group, part))
 
-    async def _commit_batch(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
+    async def _commit_batch(self, raft_group: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
         try:
-            group = self.require_leader(at)
+            group = self.require_leader(raft_group)
             stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
             version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
             self.entries += 1
             self.changes += len(part)
-            answer = await self._replicas.command(at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS)
+            answer = await self._replicas.command(
+                raft_group, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS
+            )
         except RaftmqError as error:
             for waiting in part:
                 if not waiting.answer.done():

@@ -84,56 +84,65 @@ class TransactionCoordinator:
         self._next_id_expiry_check: dict[GroupId, Tick] = {}
         self._maintenance_tasks: dict[GroupId, asyncio.Task[None]] = {}
 
-    def machine(self, at: GroupId) -> TransactionsMachine:
-        """Return the transaction state machine of the Raft group `at`."""
-        machine = self._proposals.require_leader(at).machine
-        assert isinstance(machine, TransactionsMachine), f"Raft group {at} is not a transaction coordinator"
+    def machine(self, raft_group: GroupId) -> TransactionsMachine:
+        """Return the transaction state machine of `raft_group`."""
+        machine = self._proposals.require_leader(raft_group).machine
+        assert isinstance(machine, TransactionsMachine), f"Raft group {raft_group} is not a transaction coordinator"
         return machine
 
-    async def linearizable_state(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
-        """Return the transaction state machine of the Raft group `at`, after a read barrier that makes the read
+    async def linearizable_state(self, raft_group: GroupId, timeout_ms: int) -> TransactionsMachine:
+        """Return the transaction state machine of `raft_group`, after a read barrier that makes the read
         linearizable.
         """
-        await self._replicas.barrier(at, timeout_ms)
-        return self.machine(at)
+        await self._replicas.barrier(raft_group, timeout_ms)
+        return self.machine(raft_group)
 
-    def log_tick(self, at: GroupId) -> int:
-        """Return the log time of the Raft group `at` in milliseconds. Log time is a replicated clock that advances only
+    def log_tick(self, raft_group: GroupId) -> int:
+        """Return the log time of `raft_group` in milliseconds. Log time is a replicated clock that advances only
         while the group has a leader.
         """
-        return self._proposals.require_leader(at).stamp(self._clock.tick(), self._clock.wall_ms()).log_tick
+        return self._proposals.require_leader(raft_group).stamp(self._clock.tick(), self._clock.wall_ms()).log_tick
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
     async def begin(
-        self, at: GroupId, name: str, expected: tuple[int, int] | None, limit_ms: int, new_id: NewId, timeout_ms: int
+        self,
+        raft_group: GroupId,
+        name: str,
+        expected: tuple[int, int] | None,
+        limit_ms: int,
+        new_id: NewId,
+        timeout_ms: int,
     ) -> Transaction:
         """Assign a transactional id to a new producer instance, first aborting the id's open transaction, if any.
 
         `limit_ms` is the timeout of its transactions, and `new_id` allocates a producer id that the calling user owns.
         Raises FencedProducer, PreconditionFailed, and NotReady if the abort takes too long.
         """
-        transaction = self.machine(at).transactions.get(name)
+        transaction = self.machine(raft_group).transactions.get(name)
         if (
             transaction is not None
             and transaction.state is State.OPEN
             and (expected is None or transaction.is_of(*expected))
         ):
             await self._replicate_change(
-                at, name, commands.Abort(await self._allocate_spare_id(transaction), *(expected or ())), timeout_ms
+                raft_group,
+                name,
+                commands.Abort(await self._allocate_spare_id(transaction), *(expected or ())),
+                timeout_ms,
             )
-        await self._wait_for_participants(at, name, timeout_ms)
+        await self._wait_for_participants(raft_group, name, timeout_ms)
         spare = await new_id() if transaction is None else await self._allocate_spare_id(transaction)
         producer_id, epoch = expected or (0, 0)
         taken = await self._replicate_change(
-            at, name, commands.TakeOverId(limit_ms, spare, producer_id, epoch), timeout_ms
+            raft_group, name, commands.TakeOverId(limit_ms, spare, producer_id, epoch), timeout_ms
         )
         assert taken is not None, "an id that was just taken over is there"
         return taken
 
     async def enlist(
         self,
-        at: GroupId,
+        raft_group: GroupId,
         name: str,
         producer: tuple[int, int],
         partitions: Sequence[TopicPartition],
@@ -143,18 +152,20 @@ class TransactionCoordinator:
         """Add partitions and consumer groups to the producer's transaction, and open one if none is open. Raises
         FencedProducer or NotReady.
         """
-        transaction = await self._require_transaction(at, name, timeout_ms)
+        transaction = await self._require_transaction(raft_group, name, timeout_ms)
         if not transaction.is_of(*producer):
             # A leader that was deposed without knowing it may not have heard of the current producer.
-            expect_current_producer(await self._linearizable_transaction(at, name, timeout_ms), *producer)
-        await self._wait_for_participants(at, name, timeout_ms)
-        if not _has_participants(await self._require_transaction(at, name, timeout_ms), producer, partitions, groups):
+            expect_current_producer(await self._linearizable_transaction(raft_group, name, timeout_ms), *producer)
+        await self._wait_for_participants(raft_group, name, timeout_ms)
+        if not _has_participants(
+            await self._require_transaction(raft_group, name, timeout_ms), producer, partitions, groups
+        ):
             change = commands.Enlist(*producer, tuple(partitions), tuple(groups))
-            await self._replicate_change(at, name, change, timeout_ms)
+            await self._replicate_change(raft_group, name, change, timeout_ms)
 
     async def expect_enlisted(
         self,
-        at: GroupId,
+        raft_group: GroupId,
         name: str,
         producer: tuple[int, int],
         partitions: Sequence[TopicPartition],
@@ -165,7 +176,7 @@ class TransactionCoordinator:
 
         This uses a read barrier, because nothing else shows that a transaction that keeps its epoch has ended.
         """
-        transaction = await self._linearizable_transaction(at, name, timeout_ms)
+        transaction = await self._linearizable_transaction(raft_group, name, timeout_ms)
         expect_current_producer(transaction, *producer)
         if not _has_participants(transaction, producer, partitions, groups):
             raise NotReady(
@@ -176,7 +187,7 @@ class TransactionCoordinator:
 
     async def end(
         self,
-        at: GroupId,
+        raft_group: GroupId,
         name: str,
         producer: tuple[int, int],
         timeout_ms: int,
@@ -186,41 +197,43 @@ class TransactionCoordinator:
     ) -> Transaction:
         """Commit or abort the open transaction. Raises FencedProducer, TransactionAborted, PreconditionFailed, and
         NotReady if the previous transaction takes too long to end."""
-        transaction = await self._require_transaction(at, name, timeout_ms)
+        transaction = await self._require_transaction(raft_group, name, timeout_ms)
         if (
             transaction.ended is not None
             and transaction.is_of(*producer)
             and not transaction.ended.belongs_to(*producer)
         ):
-            await self._wait_for_participants(at, name, timeout_ms)
+            await self._wait_for_participants(raft_group, name, timeout_ms)
         spare = (
             ProducerId(0)
             if keep_epoch
-            else await self._allocate_spare_id(await self._require_transaction(at, name, timeout_ms))
+            else await self._allocate_spare_id(await self._require_transaction(raft_group, name, timeout_ms))
         )
         change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_number_decisions())
-        ended = await self._replicate_change(at, name, change, timeout_ms)
+        ended = await self._replicate_change(raft_group, name, change, timeout_ms)
         assert ended is not None, "an id whose transaction ends is there"
         return ended
 
-    async def abort(self, at: GroupId, name: str, timeout_ms: int) -> bool:
+    async def abort(self, raft_group: GroupId, name: str, timeout_ms: int) -> bool:
         """Abort the open transaction and fence its producer. Return whether one was open."""
-        transaction = await self._linearizable_transaction(at, name, timeout_ms)
+        transaction = await self._linearizable_transaction(raft_group, name, timeout_ms)
         if transaction.state is not State.OPEN:
             return False
         change = commands.Abort(await self._allocate_spare_id(transaction), transaction.producer_id, transaction.epoch)
-        await self._replicate_change(at, name, change, timeout_ms)
+        await self._replicate_change(raft_group, name, change, timeout_ms)
         return True
 
-    async def _require_transaction(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+    async def _require_transaction(self, raft_group: GroupId, name: str, timeout_ms: int) -> Transaction:
         """Return the locally applied state of a transactional id. Raises UnknownTransaction only after a read
         barrier.
         """
-        return self.machine(at).transactions.get(name) or await self._linearizable_transaction(at, name, timeout_ms)
+        return self.machine(raft_group).transactions.get(name) or await self._linearizable_transaction(
+            raft_group, name, timeout_ms
+        )
 
-    async def _linearizable_transaction(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+    async def _linearizable_transaction(self, raft_group: GroupId, name: str, timeout_ms: int) -> Transaction:
         """Return the state of a transactional id after a read barrier. Raises UnknownTransaction."""
-        transaction = (await self.linearizable_state(at, timeout_ms)).transactions.get(name)
+        transaction = (await self.linearizable_state(raft_group, timeout_ms)).transactions.get(name)
         if transaction is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
         return transaction
@@ -233,58 +246,60 @@ class TransactionCoordinator:
             return ProducerId(0)
         return ProducerId(transaction.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._allocate_producer_id())
 
-    async def _replicate_change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
-        after = await self._proposals.change(at, name, change, timeout_ms)
+    async def _replicate_change(
+        self, raft_group: GroupId, name: str, change: Change, timeout_ms: int
+    ) -> Transaction | None:
+        after = await self._proposals.change(raft_group, name, change, timeout_ms)
         if after is not None and after.state.is_ending:
-            self._start_sending_markers(at, name, after)
+            self._start_sending_markers(raft_group, name, after)
         return after
 
     # -- commits and aborts ----------------------------------------------------------------------------------------
 
-    async def _wait_for_participants(self, at: GroupId, name: str, timeout_ms: int) -> None:
+    async def _wait_for_participants(self, raft_group: GroupId, name: str, timeout_ms: int) -> None:
         """Wait until all participants have applied the last commit or abort. Raises NotReady after `timeout_ms`."""
-        transaction = self.machine(at).transactions.get(name)
+        transaction = self.machine(raft_group).transactions.get(name)
         if transaction is None or not transaction.state.is_ending:
             return
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._start_sending_markers(at, name, transaction).is_over.wait()
+                await self._start_sending_markers(raft_group, name, transaction).is_over.wait()
         except TimeoutError:
             raise NotReady(
                 "the previous transaction has not yet ended on all its participants", retry_after_ms=100
             ) from None
 
-    def _start_sending_markers(self, at: GroupId, name: str, transaction: Transaction) -> _MarkerDelivery:
+    def _start_sending_markers(self, raft_group: GroupId, name: str, transaction: Transaction) -> _MarkerDelivery:
         """Start delivering a transaction's commit or abort to its participants, unless delivery is already in
         progress.
         """
         assert transaction.ended is not None, "what is ending has an end"
-        telling = self._marker_deliveries.get((at, name))
+        telling = self._marker_deliveries.get((raft_group, name))
         if telling is None or telling.end != transaction.ended:
-            telling = self._marker_deliveries[at, name] = _MarkerDelivery(transaction.ended)
+            telling = self._marker_deliveries[raft_group, name] = _MarkerDelivery(transaction.ended)
             telling.task = start_supervised(
-                self._send_all_markers(at, name, transaction, telling), f"end-transaction-{at}"
+                self._send_all_markers(raft_group, name, transaction, telling), f"end-transaction-{raft_group}"
             )
         return telling
 
     async def _send_all_markers(
-        self, at: GroupId, name: str, transaction: Transaction, telling: _MarkerDelivery
+        self, raft_group: GroupId, name: str, transaction: Transaction, telling: _MarkerDelivery
     ) -> None:
         last = telling.end
         try:
             await self._ends.send_markers(
-                last, self._proposals.require_leader(at).node.term, transaction.partitions, transaction.groups
+                last, self._proposals.require_leader(raft_group).node.term, transaction.partitions, transaction.groups
             )
             # Waiters resume in this pass of the loop or later, so their changes follow Finish in the log.
             telling.is_over.set()
             await self._proposals.change(
-                at, name, commands.MarkComplete(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
+                raft_group, name, commands.MarkComplete(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
             )
         except RaftmqError as error:  # the new leader continues, or this node does at its next check
             _log.info("the end of a transaction waits", transaction=name, reason=error.reason)
         finally:
-            if self._marker_deliveries.get((at, name)) is telling:
-                del self._marker_deliveries[at, name]
+            if self._marker_deliveries.get((raft_group, name)) is telling:
+                del self._marker_deliveries[raft_group, name]
             telling.is_over.set()
 
     def open_ms(self) -> list[int]:
@@ -293,10 +308,10 @@ class TransactionCoordinator:
         A leader that was just elected reports the ages as of the last entry that it has applied.
         """
         ages_ms: list[int] = []
-        for at, replica in self._replicas.led_internal_groups.items():
+        for raft_group, replica in self._replicas.led_internal_groups.items():
             machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
-                log_tick = self.log_tick(at) if replica.can_serve() else machine.log_tick
+                log_tick = self.log_tick(raft_group) if replica.can_serve() else machine.log_tick
                 unsettled = map(machine.transactions.__getitem__, machine.unsettled)
                 ages_ms += [
                     log_tick - transaction.started_tick for transaction in unsettled if transaction.state is State.OPEN
@@ -326,45 +341,51 @@ class TransactionCoordinator:
 
         Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
-        for at, task in list(self._maintenance_tasks.items()):
+        for raft_group, task in list(self._maintenance_tasks.items()):
             if task.done():
-                del self._maintenance_tasks[at]
+                del self._maintenance_tasks[raft_group]
                 task.result()
-        for at, replica in sorted(self._replicas.led_internal_groups.items()):
+        for raft_group, replica in sorted(self._replicas.led_internal_groups.items()):
             machine = replica.machine
-            if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._maintenance_tasks:
+            if (
+                not isinstance(machine, TransactionsMachine)
+                or not replica.can_serve()
+                or raft_group in self._maintenance_tasks
+            ):
                 continue
-            if due := self._due_tasks(at, machine):
-                self._maintenance_tasks[at] = asyncio.create_task(
-                    self._run_due(at, due), name=f"tend-transactions-{at}"
+            if due := self._due_tasks(raft_group, machine):
+                self._maintenance_tasks[raft_group] = asyncio.create_task(
+                    self._run_due(raft_group, due), name=f"tend-transactions-{raft_group}"
                 )
 
-    def _due_tasks(self, at: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
+    def _due_tasks(self, raft_group: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
         due: list[tuple[str, Awaitable[object]]] = []
-        log_tick = self.log_tick(at) if machine.unsettled else 0
+        log_tick = self.log_tick(raft_group) if machine.unsettled else 0
         for name in list(machine.unsettled):
             transaction = machine.transactions[name]
             if transaction.state.is_ending:
-                self._start_sending_markers(at, name, transaction)
+                self._start_sending_markers(raft_group, name, transaction)
             elif transaction.is_overdue(log_tick):
                 _log.warning("transaction aborted", transaction=name, open_ms=log_tick - transaction.started_tick)
-                due.append((name, self.abort(at, name, COMMAND_TIMEOUT_MS)))
-        if machine.transactions and self._clock.tick() >= self._next_id_expiry_check.get(at, Tick(0)):
-            self._next_id_expiry_check[at] = Tick(self._clock.tick() + FORGET_LOOK_MS)
-            before = self.log_tick(at) - FORGOTTEN_MS
+                due.append((name, self.abort(raft_group, name, COMMAND_TIMEOUT_MS)))
+        if machine.transactions and self._clock.tick() >= self._next_id_expiry_check.get(raft_group, Tick(0)):
+            self._next_id_expiry_check[raft_group] = Tick(self._clock.tick() + FORGET_LOOK_MS)
+            before = self.log_tick(raft_group) - FORGOTTEN_MS
             due += [
-                (name, self._replicate_change(at, name, commands.ExpireId(before), COMMAND_TIMEOUT_MS))
+                (name, self._replicate_change(raft_group, name, commands.ExpireId(before), COMMAND_TIMEOUT_MS))
                 for name, transaction in machine.transactions.items()
                 if transaction.used_tick <= before and name not in machine.unsettled
             ]
         return due
 
-    async def _run_due(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
+    async def _run_due(self, raft_group: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
         """Run the maintenance tasks in `due`. A task that fails is retried at the next check."""
         answers = await gather_results((doing for _, doing in due))
         for (name, _), answer in zip(due, answers, strict=True):
             if isinstance(answer, RaftmqError):
-                _log.info("a transaction waits for its coordinator", group=at, transaction=name, reason=answer.reason)
+                _log.info(
+                    "a transaction waits for its coordinator", group=raft_group, transaction=name, reason=answer.reason
+                )
 
 
 def _has_participants(

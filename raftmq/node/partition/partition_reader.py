@@ -131,7 +131,7 @@ class PartitionReader:
         max_bytes: int,
         min_bytes: int,
         max_wait_ms: int,
-        sight: Visibility = Visibility.COMMITTED,
+        observation: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
         memory: Reservation | None = None,
     ) -> FetchResult:
@@ -144,7 +144,14 @@ class PartitionReader:
         await self._replicas.wait_until_serving(group_id, Tick(max(deadline, self._clock.tick() + 1000)))
         with Reservation(self.budget, Purpose.READS) as reservation:
             fetched = await self._read_batches(
-                self._require_leader, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or reservation
+                self._require_leader,
+                group_id,
+                offset,
+                max_bytes,
+                min_bytes,
+                deadline,
+                observation,
+                memory or reservation,
             )
         if is_traffic:
             self.traffic.read(group_id, fetched.batches)
@@ -158,7 +165,7 @@ class PartitionReader:
         min_bytes: int,
         max_wait_ms: int,
         min_offset: Offset,
-        sight: Visibility = Visibility.COMMITTED,
+        observation: Visibility = Visibility.COMMITTED,
         memory: Reservation | None = None,
     ) -> FetchResult:
         """Fetch batches from `offset` on from the local follower replica, up to the high watermark that it knows.
@@ -184,7 +191,7 @@ class PartitionReader:
                 max_bytes,
                 min_bytes,
                 deadline,
-                sight,
+                observation,
                 memory or reservation,
             )
         self.traffic.read(group_id, fetched.batches)
@@ -198,16 +205,18 @@ class PartitionReader:
         machine = replica.machine
         return machine.log_start_offset, machine.last_stable_offset, machine.next_offset
 
-    def fetch_cached(self, group_id: GroupId, offset: Offset, max_bytes: int, sight: Visibility) -> FetchResult | None:
+    def fetch_cached(
+        self, group_id: GroupId, offset: Offset, max_bytes: int, observation: Visibility
+    ) -> FetchResult | None:
         """Return what ``fetch`` would if the batches are in memory, and otherwise None. They are not counted as
         traffic. The caller must have just seen from ``offsets`` that `offset` is in the log and visible.
         """
-        assert sight is not Visibility.COMMITTED, "filtering may take several reads"
+        assert observation is not Visibility.COMMITTED, "filtering may take several reads"
         replica = self._require_leader(group_id)
         machine = replica.machine
         if offset < replica.compaction_state.readable_before or not isinstance(machine, PartitionMachine):
             return None
-        held = replica.tail.batches(offset, _visible_end_offset(replica, sight), max_bytes)
+        held = replica.tail.batches(offset, _visible_end_offset(replica, observation), max_bytes)
         if not held:
             return None
         rows = [BatchRow.of(entry) for entry in held]
@@ -215,12 +224,12 @@ class PartitionReader:
         aborted = part.aborted_transactions()
         return FetchResult(with_abort_markers(rows, aborted), self._bounds(replica), part.next_offset, aborted)
 
-    def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
+    def watch(self, group_id: GroupId, offset: Offset, observation: Visibility, done: Callable[[bool], None]) -> int:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
         leading. It is called in the middle of a round. Return the number to pass to ``unwatch_offset``.
         """
         return self._replicas.barriers.watch(
-            self._require_leader(group_id), offset, done, stable=sight is not Visibility.ALL
+            self._require_leader(group_id), offset, done, stable=observation is not Visibility.ALL
         )
 
     def unwatch_offset(self, group_id: GroupId, number: int) -> None:
@@ -254,7 +263,7 @@ class PartitionReader:
         max_bytes: int,
         min_bytes: int,
         deadline: Tick,
-        sight: Visibility,
+        observation: Visibility,
         memory: Reservation,
     ) -> FetchResult:
         """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed. The
@@ -267,12 +276,14 @@ class PartitionReader:
         aborted = dict[AbortedTransaction, None]()
         size = 0
         while True:
-            if not batches and offset < _visible_end_offset(group, sight):
+            if not batches and offset < _visible_end_offset(group, observation):
                 max_bytes = memory.affordable_bytes(max_bytes)
                 await memory.acquire(max(max_bytes, memory.size))
                 group = hold(group_id)
             await self._check_in_bounds(group, offset)
-            part = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
+            part = await self._read(
+                group, offset, max_bytes, hold, observation
+            )  # one batch at least, whatever its size
             size += sum(len(batch.payload) for batch in part.batches)
             if not memory.try_resize(size):  # that batch is larger than what was reserved
                 if batches:
@@ -286,15 +297,15 @@ class PartitionReader:
             group = hold(group_id)
             if batches and part.batches and part.batches[0].base_offset < offset:
                 break  # its first part was returned compacted, and the reader expects the rest as a whole batch
-            more = part.committed_batches() if sight is Visibility.COMMITTED else part.batches
+            more = part.committed_batches() if observation is Visibility.COMMITTED else part.batches
             max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
             if batches and max_bytes < 0:
                 break
             batches += more
             size = size if batches else 0
-            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else part.aborted_transactions()))
+            aborted.update(dict.fromkeys(() if observation is Visibility.COMMITTED else part.aborted_transactions()))
             min_bytes -= sum(len(batch.payload) for batch in more)
-            is_all = part.next_offset in (offset, _visible_end_offset(group, sight))
+            is_all = part.next_offset in (offset, _visible_end_offset(group, observation))
             offset = part.next_offset
             if not is_all and not batches:
                 continue
@@ -302,7 +313,7 @@ class PartitionReader:
             if remaining <= 0 or min_bytes <= 0:
                 break
             if is_all and not await self._wait_until_visible(
-                group, offset, remaining, stable=sight is not Visibility.ALL
+                group, offset, remaining, stable=observation is not Visibility.ALL
             ):
                 break
         group = hold(group_id)
@@ -334,9 +345,14 @@ class PartitionReader:
             )
 
     async def _read(
-        self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
+        self,
+        replica: Replica,
+        offset: Offset,
+        max_bytes: int,
+        hold: Callable[[GroupId], Replica],
+        observation: Visibility,
     ) -> _UnfilteredRead:
-        end = _visible_end_offset(replica, sight)
+        end = _visible_end_offset(replica, observation)
         # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
         transactions = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began = transactions.began
@@ -358,7 +374,7 @@ class PartitionReader:
                         partial(self.reader.read_batches, generation, offset, end, max_bytes)
                     )
                     if not batches and _evicted_segments(replica, offset):
-                        return await self._read(replica, offset, max_bytes, hold, sight)
+                        return await self._read(replica, offset, max_bytes, hold, observation)
                     return _UnfilteredRead.of(batches, offset, began, aborted)
                 compaction = self.maintenance.compactor.settings.get(replica.id)
                 work = partial(
@@ -375,7 +391,7 @@ class PartitionReader:
                 # The topic may have been deleted under the read, or trimmed.
                 await self._check_in_bounds(hold(replica.id), offset)
                 if _evicted_segments(replica, offset):
-                    return await self._read(replica, offset, max_bytes, hold, sight)
+                    return await self._read(replica, offset, max_bytes, hold, observation)
                 if is_last:
                     if self._replicas.group(replica.id) is replica:
                         self._replicas.on_damage_found(replica, loss.message)
@@ -526,8 +542,8 @@ def _append_times(row: BatchRow) -> list[tuple[int, int]]:
     return list(zip(record_offsets(header, records, row.base_offset), times, strict=True))
 
 
-def _visible_end_offset(replica: Replica, sight: Visibility) -> Offset:
-    return replica.machine.next_offset if sight is Visibility.ALL else replica.machine.last_stable_offset
+def _visible_end_offset(replica: Replica, observation: Visibility) -> Offset:
+    return replica.machine.next_offset if observation is Visibility.ALL else replica.machine.last_stable_offset
 
 
 @frozen

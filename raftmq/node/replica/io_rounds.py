@@ -26,7 +26,7 @@ SMALL_APPEND_BYTES = 16 * 1024
 """Appends up to this size are sent even to a node whose disk is behind, so that large ones cannot block them."""
 
 HasRoom = Callable[[NodeId, Channel, int], bool]
-"""The signature of ``interfaces.Transport.has_room``."""
+"""The signature of ``io_interfaces.Transport.has_room``."""
 
 
 class LinkFlowControl:

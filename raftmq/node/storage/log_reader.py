@@ -31,7 +31,7 @@ _ENTRIES_PER_TURN = 64
 
 
 class StoredLogs:
-    """The part of ``interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread.
+    """The part of ``io_interfaces.Store`` that reads logs and state machine state from RocksDB, on any thread.
 
     An iterator yields the data as of its creation, not as of its first step. The exception is ``scan_compacted``, which
     scans a compacted segment: after a long run of deleted rows it may see newer data.

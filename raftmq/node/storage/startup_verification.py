@@ -174,7 +174,7 @@ def _read_raft_state(database: Database, directory: DataDirectory, disk: DiskIde
 
 
 def mark_all_suspect(database: Database, term: Term, boot_count: BootCount, rows: dict[bytes, bytes]) -> None:
-    """Mark every replica as possibly having lost writes (``interfaces.Store.mark_all_suspect``), and write the
+    """Mark every replica as possibly having lost writes (``io_interfaces.Store.mark_all_suspect``), and write the
     key-value pairs `rows` to the ``node`` column family.
     """
     value = database.get(Family.NODE, IDENTITY_KEY)

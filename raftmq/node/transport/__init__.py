@@ -1,4 +1,4 @@
-"""The gRPC transport between the nodes of a cluster, which implements ``interfaces.Transport``.
+"""The gRPC transport between the nodes of a cluster, which implements ``io_interfaces.Transport``.
 
 transport                this node's peers, with their outgoing streams and calls
 peer_stream              one outgoing stream, with reconnection and failure detection

@@ -55,7 +55,7 @@ class SendQueue:
         return len(self._newest_by_priority) + len(self._control_parts) + len(self._data_parts)
 
     def has_room(self, channel: Channel, more: int) -> bool:
-        """Return whether the queue has capacity for entries. See ``interfaces.Transport.has_room``."""
+        """Return whether the queue has capacity for entries. See ``io_interfaces.Transport.has_room``."""
         held = self.bytes + more
         limits = self._limits
         return held == 0 or (held < limits.max_bytes // ROOM[channel] and self.part_count < limits.max_pieces // 2)

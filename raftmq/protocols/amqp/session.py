@@ -165,7 +165,7 @@ class AmqpSession(ClientContext):
         return self.is_unguessable_queue_name(name) or super().may_see(resource, name)
 
     def require_and_count_denial(self, permission: Permission, *more: Permission) -> None:
-        """Check permissions like `require`, and count a denial as a failed call of the first permission's method."""
+        """Check permissions like `require_permissions`, and count a denial as a failed call of the first's method."""
         try:
             self.require_permissions(permission, *more)
         except RaftmqError as error:

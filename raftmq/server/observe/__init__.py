@@ -7,6 +7,6 @@
                    whether it is safe to stop another node.
     log lines      ``logs`` writes through a bounded queue and a thread, so a blocked reader never blocks the node.
 
-The parts keep their own counters, as plain integers and ``histogram.Distribution``. None of them depends on Prometheus,
+The parts keep their own counters, as plain integers and ``histogram.Histogram``. None of them depends on Prometheus,
 and nothing is done per record.
 """

@@ -55,13 +55,13 @@ class Settings:
 
 
 async def start_cluster(
-    experiment: Experiment, settings: Settings, means: Capabilities, view: ProgressView, stack: AsyncExitStack
+    experiment: Experiment, settings: Settings, capabilities: Capabilities, view: ProgressView, stack: AsyncExitStack
 ) -> RunContext:
     """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
     one."""
     gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
     apart = workloads.process_names(experiment.workloads)
-    has_links = experiment.drops_packets or not means.why_no_proxies
+    has_links = experiment.drops_packets or not capabilities.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
     amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
     sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
@@ -87,7 +87,7 @@ async def start_cluster(
         if login_method:
             built = login.secure_topology(built, login_method)
         try:
-            return await stack.enter_async_context(_running_cluster(experiment, settings, built, means, view))
+            return await stack.enter_async_context(_running_cluster(experiment, settings, built, capabilities, view))
         except Exception as error:
             if left == 1 or asyncio.get_running_loop().time() > gives_up:
                 raise
@@ -110,12 +110,12 @@ async def _wait_until_ready(processes: NodeProcesses) -> None:
 
 @asynccontextmanager
 async def _running_cluster(
-    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: ProgressView
+    experiment: Experiment, settings: Settings, built: Topology, capabilities: Capabilities, view: ProgressView
 ) -> AsyncIterator[RunContext]:
     """Start the cluster with its proxies and fault tools, yield it once it is stable, and always shut it down."""
     folder = settings.folder
     launcher = LaunchScript(folder / "launch", settings.python, settings.previous_release)
-    shims, layers = _install_fault_hooks(experiment, built.nodes, folder / "launch", launcher, means)
+    shims, layers = _install_fault_hooks(experiment, built.nodes, folder / "launch", launcher, capabilities)
     config_file = folder / CONFIG_FILE
     if settings.previous_release is None:
         config_file.write_text(dump(built.config))
@@ -153,7 +153,7 @@ async def _running_cluster(
             proxies=server,
             shims=shims,
             frames=layers,
-            means=means,
+            capabilities=capabilities,
             rng=random.Random(settings.seed),
             python=settings.python,
             worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
@@ -169,13 +169,17 @@ def _main_topic(experiment: Experiment) -> str:
 
 
 def _install_fault_hooks(
-    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: LaunchScript, means: Capabilities
+    experiment: Experiment,
+    nodes: tuple[NodeId, ...],
+    directory: Path,
+    launcher: LaunchScript,
+    capabilities: Capabilities,
 ) -> tuple[dict[NodeId, Shim], dict[NodeId, NodeFaultControls]]:
     """Configure the nodes to use the LD_PRELOAD library and the wrappers that the experiment needs."""
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, NodeFaultControls] = {}
     root = directory.resolve()
-    kinds = [faults.fault_class(plan, means) for plan in experiment.faults]
+    kinds = [faults.fault_class(plan, capabilities) for plan in experiment.faults]
     if any(issubclass(kind, PreloadFault) for kind in kinds):
         library = shim.build(root)
         keeps = any(kind.keeps_synced for kind in kinds)

@@ -76,8 +76,8 @@ async def run(experiment: Experiment, settings: Settings, view: ProgressView) ->
     begun = False
     try:
         async with AsyncExitStack() as stack:
-            means = _detect_fault_tools(experiment, settings, stack)
-            if reasons := _missing_requirements(experiment, means):
+            capabilities = _detect_fault_tools(experiment, settings, stack)
+            if reasons := _missing_requirements(experiment, capabilities):
                 return _save_verdict(
                     folder, Verdict(experiment.name, RunOutcome.UNAVAILABLE, tuple(reasons)), History()
                 )
@@ -92,9 +92,9 @@ async def run(experiment: Experiment, settings: Settings, view: ProgressView) ->
                 if experiment.workloads:
                     LoadProcess.preload_imports()
                 bucket = open_bucket(folder, stack) if experiment.storage else ""
-                arena = await start_cluster(experiment, settings, means, view, stack)
+                run_context = await start_cluster(experiment, settings, capabilities, view, stack)
                 begun = True
-                await _ExperimentRun(experiment, settings, arena, history, view, fault_log).run(bucket)
+                await _ExperimentRun(experiment, settings, run_context, history, view, fault_log).run(bucket)
             except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
                 began = "the run was aborted" if begun else "the cluster did not start"
                 view.show_event(f"{began}: {describe_error(error)}")
@@ -138,9 +138,10 @@ def _detect_fault_tools(experiment: Experiment, settings: Settings, stack: Async
     )
 
 
-def _missing_requirements(experiment: Experiment, means: Capabilities) -> list[str]:
+def _missing_requirements(experiment: Experiment, capabilities: Capabilities) -> list[str]:
     reasons = [
-        (fault.fault, faults.fault_class(fault, means).unavailable_reason(fault, means)) for fault in experiment.faults
+        (fault.fault, faults.fault_class(fault, capabilities).unavailable_reason(fault, capabilities))
+        for fault in experiment.faults
     ]
     tls = experiment.cluster.tls
     loads: list[tuple[str, str]] = [
@@ -176,7 +177,7 @@ class _ExperimentRun:
 
     experiment: Experiment
     settings: Settings
-    arena: RunContext
+    run_context: RunContext
     recorder: Recorder
     view: ProgressView
     log: list[dict[str, Any]]
@@ -184,15 +185,15 @@ class _ExperimentRun:
 
     async def run(self, bucket: str) -> None:
         experiment = self.experiment
-        arena = self.arena
+        run_context = self.run_context
         load = self._build_load()
         if experiment.storage is not None:
-            self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.show_event)
+            self._storage = StorageFeatures(experiment, self.settings, bucket, run_context, load, self.view.show_event)
             await self._storage.prepare()
         await self._create_topics()
         self.recorder.begin()
         self.view.has_begun = True
-        arena.observer.start()
+        run_context.observer.start()
         clients = Workloads(experiment, self.settings.seed, load, self.settings.folder / HISTORY_FILE)
         for topic_load in clients.topics()[1:]:
             self.recorder.write(
@@ -202,10 +203,10 @@ class _ExperimentRun:
             stack.push_async_callback(clients.close)
             await stack.enter_async_context(run_in_background(self._node_restart_loops()))
             if experiment.application is not None:
-                arena.application = Application(
-                    experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
+                run_context.application = Application(
+                    experiment.application, run_context.topology, run_context.folder, run_context.admin, self.recorder
                 )
-                stack.push_async_callback(arena.application.close)
+                stack.push_async_callback(run_context.application.close)
             async with run_in_background(self._monitors()):
                 if self._storage is not None:
                     stack.push_async_callback(self._storage.close)
@@ -213,7 +214,7 @@ class _ExperimentRun:
                     await self._storage.fill(clients)
                 await self._run_under_load(clients)
                 await self._drain(clients)
-                arena.roles.record_terms(self.recorder)
+                run_context.roles.record_terms(self.recorder)
             await self._final_read(clients)
             if self._storage is not None:
                 self.view.phase = "promotion and restore"
@@ -221,7 +222,7 @@ class _ExperimentRun:
 
     async def _create_topics(self) -> None:
         experiment = self.experiment
-        create = partial(self.arena.admin.admin.create_topic, timeout_ms=TOPIC_TIMEOUT_MS)
+        create = partial(self.run_context.admin.admin.create_topic, timeout_ms=TOPIC_TIMEOUT_MS)
         await create(
             TOPIC,
             partitions=experiment.cluster.partitions,
@@ -234,36 +235,36 @@ class _ExperimentRun:
             await create(BURST_TOPIC, partitions=max(bursts), retention_bytes=burst.RETENTION_BYTES)
 
     def _build_load(self) -> LoadContext:
-        arena = self.arena
+        run_context = self.run_context
         return LoadContext(
-            ",".join(str(arena.topology.config.node(node).client_address) for node in arena.nodes),
+            ",".join(str(run_context.topology.config.node(node).client_address) for node in run_context.nodes),
             TOPIC,
             self.experiment.cluster.partitions,
             self.recorder,
-            worker_processes=arena.worker_processes,
-            tls=arena.topology.tls,
-            kafka_bootstrap=arena.topology.kafka_addresses,
-            amqp_addresses=arena.topology.amqp_addresses,
-            sqs_endpoints=arena.topology.sqs_endpoints,
+            worker_processes=run_context.worker_processes,
+            tls=run_context.topology.tls,
+            kafka_bootstrap=run_context.topology.kafka_addresses,
+            amqp_addresses=run_context.topology.amqp_addresses,
+            sqs_endpoints=run_context.topology.sqs_endpoints,
         )
 
     def _node_restart_loops(self) -> Iterator[Work]:
         kinds = {type(plan) for plan in self.experiment.faults}
-        processes = self.arena.processes
+        processes = self.run_context.processes
         if FlipBit in kinds:
             yield disk.keep_restarting_nodes(processes, disk.REPAIRED)
         if DiskFull in kinds:  # An active fault restarts its node itself, once there is space.
             yield disk.keep_restarting_nodes(processes, disk.NO_SPACE, lambda: not self.view.active)
 
     def _monitors(self) -> Iterator[Work]:
-        yield cluster_monitor.watch_cpu_contention(self.arena.processes, self.recorder)
+        yield cluster_monitor.watch_cpu_contention(self.run_context.processes, self.recorder)
         yield self._watch_raft_terms()
         if "growth" in self.experiment.properties:
-            yield cluster_monitor.watch_usage(self.arena.processes, self.recorder)
+            yield cluster_monitor.watch_usage(self.run_context.processes, self.recorder)
 
     async def _watch_raft_terms(self) -> None:
         while True:
-            self.arena.roles.record_terms(self.recorder)
+            self.run_context.roles.record_terms(self.recorder)
             await asyncio.sleep(cluster_monitor.ASK_EVERY_S)
 
     async def _watch_clients(self, clients: Workloads) -> None:
@@ -274,12 +275,12 @@ class _ExperimentRun:
 
     async def _run_under_load(self, clients: Workloads) -> None:
         experiment = self.experiment
-        arena = self.arena
+        run_context = self.run_context
         view = self.view
-        if arena.application is not None:
+        if run_context.application is not None:
             view.phase = "starting the application"
             view.show_event("start the application, and wait for its first progress")
-            await arena.application.start()
+            await run_context.application.start()
         view.phase = "starting the workloads"
         await clients.start()
         await self._measure_capacity(clients)
@@ -291,7 +292,7 @@ class _ExperimentRun:
             for occurrence in schedule_faults(experiment.faults, experiment.duration, self.settings.seed)
         ]
         asyncio.get_running_loop().call_later(
-            min([MEASURED_AT_S, *begins]), cluster_monitor.record_resource_usage, arena.processes, self.recorder
+            min([MEASURED_AT_S, *begins]), cluster_monitor.record_resource_usage, run_context.processes, self.recorder
         )
         view.ends_s = self.recorder.now_us / 1e6 + experiment.duration + experiment.settle
         view.phase = "load and faults"
@@ -302,7 +303,14 @@ class _ExperimentRun:
     async def _faults_and_recovery(self, clients: Workloads) -> None:
         measure = partial(self._remeasure_after_upgrade, clients)
         await FaultScheduler(
-            self.experiment, self.settings.seed, self.arena, self.recorder, self.view, self.log, self._storage, measure
+            self.experiment,
+            self.settings.seed,
+            self.run_context,
+            self.recorder,
+            self.view,
+            self.log,
+            self._storage,
+            measure,
         ).run()
         self.view.phase = "load without faults"
         self.view.show_event("all faults are healed; the load continues")
@@ -332,18 +340,18 @@ class _ExperimentRun:
                 f"{task} was still waiting for a response {DRAIN_SECONDS:.0f} s after the load ended", late=True
             )
         await final_readback.drain(clients)
-        if self.arena.application is not None:
+        if self.run_context.application is not None:
             self.view.show_event("wait until the application has no backlog, and run its check")
-            await self.arena.application.finish()
-        await self.arena.observer.stop()
+            await self.run_context.application.finish()
+        await self.run_context.observer.stop()
 
     async def _final_read(self, clients: Workloads) -> None:
         self.view.phase = "final read"
         self.view.show_event("wait until the replicas are identical, and read all records")
-        for message, late in await final_readback.record_final_state(self.arena, clients):
+        for message, late in await final_readback.record_final_state(self.run_context, clients):
             self._record_problem(message, late=late)
         await clients.finish()
-        cluster_monitor.record_resource_usage(self.arena.processes, self.recorder)
+        cluster_monitor.record_resource_usage(self.run_context.processes, self.recorder)
 
     def _record_problem(self, message: str, *, late: bool) -> None:
         self.view.show_event(message)

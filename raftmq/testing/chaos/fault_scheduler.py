@@ -46,7 +46,7 @@ def wait_before_next_fault_s(log: Sequence[dict[str, Any]], now_s: float) -> flo
 class FaultScheduler:
     experiment: Experiment
     seed: int
-    arena: RunContext
+    run_context: RunContext
     recorder: Recorder
     view: ProgressView
     log: list[dict[str, Any]]
@@ -84,7 +84,10 @@ class FaultScheduler:
         plans = self.experiment.faults
         for plan in plans:
             while (repeat := plan.repeat) is not None:
-                if self.arena.application is not None and self.arena.application.crashed_process is not None:
+                if (
+                    self.run_context.application is not None
+                    and self.run_context.application.crashed_process is not None
+                ):
                     return
                 entries = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))
                 outcomes = Counter(with_role_checked(entry)["fired"] for entry in entries)
@@ -94,7 +97,7 @@ class FaultScheduler:
                 await asyncio.sleep(rng.uniform(*repeat.pause))
                 await self._run_fault(plan, rng.uniform(*repeat.lasts))
                 with suppress(Exception):  # the checks report a cluster that does not recover
-                    await self.arena.processes.wait_ready()
+                    await self.run_context.processes.wait_ready()
 
     async def _run_occurrence(self, occurrence: FaultOccurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
@@ -113,7 +116,7 @@ class FaultScheduler:
                     storage.configure()
                 await self._run_fault(plan, occurrence.end - occurrence.begin, late_s)
                 with suppress(Exception):  # the checks report a cluster that does not recover
-                    await self.arena.processes.wait_ready()
+                    await self.run_context.processes.wait_ready()
                 if storage is not None and self.log[-1]["fired"]:
                     await storage.on_upgraded()
                     if self.measure_capacity is not None:
@@ -127,9 +130,9 @@ class FaultScheduler:
         return all(entry["repeat_of"] != number for entry in self.log)
 
     async def _run_fault(self, plan: FaultPlan, lasts: float, late_s: float = 0.0) -> None:
-        kind = faults.fault_class(plan, self.arena.means)
-        for part in kind.split(plan, self.arena):
-            await self._run_part(kind(part, self.arena), plan, lasts, late_s)
+        kind = faults.fault_class(plan, self.run_context.capabilities)
+        for part in kind.split(plan, self.run_context):
+            await self._run_part(kind(part, self.run_context), plan, lasts, late_s)
 
     async def _run_part(self, fault: Fault[Any], plan: FaultPlan, lasts: float, late_s: float) -> None:
         loop = asyncio.get_running_loop()
@@ -142,13 +145,13 @@ class FaultScheduler:
             notice.cancel()
         number = len(self.log)
         ends = loop.time() + lasts
-        self.arena.roles.record_terms(self.recorder)
+        self.run_context.roles.record_terms(self.recorder)
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {
             "fault": number,
             "injected_s": now_s,
             "name": fault.title,
-            "means": fault.means,
+            "means": fault.injected_by,
             "healed_s": now_s,
             "planned_s": lasts,
             "began_late_s": round(late_s, 3),
@@ -186,19 +189,19 @@ class FaultScheduler:
 
     def _record_heal(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
         self.view.active.pop(number, None)
-        self.arena.roles.record_terms(self.recorder)
+        self.run_context.roles.record_terms(self.recorder)
         self.recorder.write("fault", type="heal", fault=number, name=fault.title)
         proof = fault.proof
         entry |= {
             "name": fault.title,
-            "means": fault.means,
+            "means": fault.injected_by,
             "healed_s": self.recorder.now_us / 1e6,
             "fired": proof.fired and "error" not in entry,
             "violation": proof.violation,
             "evidence": proof.evidence,
         }
         # An earlier release may promise no progress, and a node that refuses to start is in no fault's disruption.
-        if fault.disruption and self.arena.launcher.previous_release is None and not self.arena.given_up:
+        if fault.disruption and self.run_context.launcher.previous_release is None and not self.run_context.given_up:
             entry["disruption"] = fault.disruption
         if proof.role is not None:
             entry["role_proof"] = proof.role.model_dump(mode="json")

@@ -62,7 +62,7 @@ class RunContext:
     proxies: Proxies | None
     shims: Mapping[NodeId, Shim]
     frames: Mapping[NodeId, NodeFaultControls]
-    means: Capabilities
+    capabilities: Capabilities
     rng: random.Random
     python: str
     worker_processes: WorkerProcesses

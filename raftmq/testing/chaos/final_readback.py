@@ -75,36 +75,38 @@ async def _poll_until(is_done: Callable[[], Awaitable[bool]], seconds: float) ->
     return False
 
 
-async def record_final_state(arena: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
+async def record_final_state(run_context: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
     """Wait until the replicas are equal, then record their contents and the final log.
 
     Returns the problems found, each with a flag that is true if it was only a timeout.
     """
-    amiss = [(answer, False) for answer in _describe_broken_nodes(arena)]
-    if await _wait_until_converged(arena) is None:
+    amiss = [(answer, False) for answer in _describe_broken_nodes(run_context)]
+    if await _wait_until_converged(run_context) is None:
         amiss.append((f"replicas still differed, or had no leader, {QUIET_SECONDS:.0f} s after the load ended", True))
-    if not await _record_metadata(arena):
+    if not await _record_metadata(run_context):
         amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
     try:
         loads = workloads.topics()
         ends = {
-            load.partition_name(end.partition): end for load in loads for end in await _record_topic_log(arena, load)
+            load.partition_name(end.partition): end
+            for load in loads
+            for end in await _record_topic_log(run_context, load)
         }
         failures = [
             failure for failure in await workloads.run_in_each_process(WorkloadRunner.read_final_state) if failure
         ]
-        amiss += [(answer, True) for answer in await _record_replicas(arena, loads[0].recorder, ends)]
+        amiss += [(answer, True) for answer in await _record_replicas(run_context, loads[0].recorder, ends)]
         for load in loads:
-            await _record_partition_bounds(arena, load)
+            await _record_partition_bounds(run_context, load)
     except RaftmqError as error:
         failures = [f"{error.reason}: {error.message}"]
     return amiss + [(f"the log cannot be read after the run: {failure}", False) for failure in failures]
 
 
-async def _record_topic_log(arena: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
+async def _record_topic_log(run_context: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
     """Record all records of a topic, and return the bounds of its partitions."""
-    bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
-    async with arena.admin.consumer(
+    bounds = await run_context.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+    async with run_context.admin.consumer(
         load.topic,
         start="earliest",
         until={b.partition: b.high_watermark for b in bounds},
@@ -113,27 +115,27 @@ async def _record_topic_log(arena: RunContext, load: LoadContext) -> Sequence[Pa
     ) as consumer:
         async for batch in consumer.batches():
             record(load, "final", batch)
-    ends = await _record_partition_bounds(arena, load)
+    ends = await _record_partition_bounds(run_context, load)
     for end in ends:
         if end.log_start_offset:
-            await _read_below_log_start(arena, load, end.partition, end.log_start_offset)
+            await _read_below_log_start(run_context, load, end.partition, end.log_start_offset)
     return ends
 
 
-async def _record_partition_bounds(arena: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
+async def _record_partition_bounds(run_context: RunContext, load: LoadContext) -> Sequence[PartitionOffsets]:
     """Record each partition's start and end offsets after the final read, as retention may have moved them."""
-    ends = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+    ends = await run_context.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
     for end in ends:
         name = load.partition_name(end.partition)
         load.recorder.write("end", partition=name, start=end.log_start_offset, high_watermark=end.high_watermark)
     return ends
 
 
-async def _read_below_log_start(arena: RunContext, load: LoadContext, partition: int, start: int) -> None:
+async def _read_below_log_start(run_context: RunContext, load: LoadContext, partition: int, start: int) -> None:
     """Record the response to a read below the log start offset."""
     answer = "records"
     try:
-        async with arena.admin.consumer(
+        async with run_context.admin.consumer(
             load.topic,
             start={partition: start - 1},
             partitions=[partition],
@@ -147,31 +149,33 @@ async def _read_below_log_start(arena: RunContext, load: LoadContext, partition:
     load.recorder.write("below", partition=load.partition_name(partition), offset=start - 1, start=start, told=answer)
 
 
-def _describe_broken_nodes(arena: RunContext) -> Iterator[str]:
+def _describe_broken_nodes(run_context: RunContext) -> Iterator[str]:
     """Describe each node that exited unexpectedly or has a traceback in its log."""
-    for node in _expected_nodes(arena):
-        log = arena.processes.log_file(node).read_text(errors="replace")
-        if arena.processes.pid(node) is None:
+    for node in _expected_nodes(run_context):
+        log = run_context.processes.log_file(node).read_text(errors="replace")
+        if run_context.processes.pid(node) is None:
             yield f"node {node} exited unexpectedly; its last log line: {log.rstrip().rpartition(chr(10))[2][:300]}"
         if (position := log.find("Traceback (most recent call last)")) >= 0:
             yield f"node {node} logged a traceback, at byte {position} of its log file"
 
 
-async def _record_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping[str, PartitionOffsets]) -> list[str]:
+async def _record_replicas(
+    run_context: RunContext, recorder: Recorder, bounds: Mapping[str, PartitionOffsets]
+) -> list[str]:
     """Record each replica's state and its records of the partitions in `bounds`.
 
     Returns a message for each replica whose records could not be read in time.
     """
     silent = []
     # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.
-    held = await _wait_until_converged(arena) or {
-        node: await arena.admin.cluster.list_replicas(node) for node in _expected_nodes(arena)
+    held = await _wait_until_converged(run_context) or {
+        node: await run_context.admin.cluster.list_replicas(node) for node in _expected_nodes(run_context)
     }
     for node, replicas in held.items():
         for replica in replicas:
             given: dict[str, object] = {}
             if (bound := bounds.get(_name(replica))) is not None:
-                given["given"] = await _read_replica_checksums(arena, node, replica.topic, bound)
+                given["given"] = await _read_replica_checksums(run_context, node, replica.topic, bound)
                 if given["given"] is None:
                     silent.append(
                         f"node {node} did not serve its replica of {_name(replica)} within {COPY_SECONDS:.0f} s"
@@ -188,11 +192,13 @@ async def _record_replicas(arena: RunContext, recorder: Recorder, bounds: Mappin
     return silent
 
 
-async def _record_metadata(arena: RunContext) -> bool:
+async def _record_metadata(run_context: RunContext) -> bool:
     """Record every node's metadata once all nodes agree, or the wait has timed out."""
 
     async def is_same(is_last: bool) -> bool:
-        versions = {await arena.observer.record_metadata(node, is_last=is_last) for node in _expected_nodes(arena)}
+        versions = {
+            await run_context.observer.record_metadata(node, is_last=is_last) for node in _expected_nodes(run_context)
+        }
         return len(versions) == 1 and versions != {0}
 
     async def is_written() -> bool:
@@ -204,14 +210,14 @@ async def _record_metadata(arena: RunContext) -> bool:
 Held = dict[NodeId, Sequence[ReplicaDescription]]
 
 
-async def _wait_until_converged(arena: RunContext) -> Held | None:
+async def _wait_until_converged(run_context: RunContext) -> Held | None:
     """Wait until all replicas have identical logs and every partition has a leader. Returns each node's replicas, or
     None on timeout."""
     held: Held = {}
 
     async def is_settled() -> bool:
-        for node in _expected_nodes(arena):
-            held[node] = await arena.admin.cluster.list_replicas(node, timeout_ms=2_000)
+        for node in _expected_nodes(run_context):
+            held[node] = await run_context.admin.cluster.list_replicas(node, timeout_ms=2_000)
         return _are_replicas_equal(held)
 
     return held if await _poll_until(is_settled, QUIET_SECONDS) else None
@@ -229,8 +235,8 @@ def _are_replicas_equal(held: Held) -> bool:
     return bool(chains) and led == set(chains) and all(len(ends) == 1 for ends in chains.values())
 
 
-def _expected_nodes(arena: RunContext) -> list[NodeId]:
-    return [node for node in arena.nodes if node not in arena.given_up]
+def _expected_nodes(run_context: RunContext) -> list[NodeId]:
+    return [node for node in run_context.nodes if node not in run_context.given_up]
 
 
 def _name(replica: ReplicaDescription) -> str:
@@ -247,7 +253,7 @@ _OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 4
 
 
 async def _read_replica_checksums(
-    arena: RunContext, node: NodeId, topic: str, bound: PartitionOffsets
+    run_context: RunContext, node: NodeId, topic: str, bound: PartitionOffsets
 ) -> dict[int, str] | None:
     """Read one node's replica of a partition, and return a checksum for each block of 100 offsets, or None on timeout.
 
@@ -260,8 +266,8 @@ async def _read_replica_checksums(
     first = offset = _first_full_block(bound)
     end = bound.high_watermark
     gives_up = asyncio.get_running_loop().time() + COPY_SECONDS
-    port = arena.topology.config.node(node).entry.client_port
-    async with open_channel(f"{HOST}:{port}", arena.topology.tls, _OPTIONS) as channel:
+    port = run_context.topology.config.node(node).entry.client_port
+    async with open_channel(f"{HOST}:{port}", run_context.topology.tls, _OPTIONS) as channel:
         stub = broker_pb2_grpc.BrokerStub(channel)
         while offset < end:
             request = broker_pb2.FetchRequest(
@@ -292,7 +298,7 @@ async def _read_replica_checksums(
                 return None
             else:
                 await asyncio.sleep(AGAIN_S)
-                now = (await arena.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
+                now = (await run_context.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
                 if now.log_start_offset > offset:  # retention has removed the next records
                     first = offset = _first_full_block(now)
     digests |= fingerprints(row for row in rows if first <= row[0] < end)

@@ -33,7 +33,7 @@ class ScriptedCluster:
     effect raises NotAsPlanned. The nodes' logs are in `folder`.
     """
 
-    _arena: RunContext
+    _run_context: RunContext
 
     def __init__(self, folder: Path, launch: ProcessesFactory) -> None:
         if problem := proxies.why_misconfigured():
@@ -60,12 +60,12 @@ class ScriptedCluster:
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        return self._arena.nodes
+        return self._run_context.nodes
 
     @property
     def environment(self) -> dict[str, str]:
         """All addresses as the environment variables that an application gets in an experiment."""
-        return self._arena.topology.client_environment
+        return self._run_context.topology.client_environment
 
     @property
     def bootstrap(self) -> str:
@@ -115,19 +115,19 @@ class ScriptedCluster:
         view = ProgressView(
             Console(quiet=True), "", self._exit_stack.enter_context(Recorder(self.folder / HISTORY_FILE))
         )
-        means = Capabilities(why_no_proxies=proxies.why_missing() or "")
-        self._arena = await start_cluster(_EXPERIMENT, self._settings, means, view, self._exit_stack)
-        self._arena.observer.start()
+        capabilities = Capabilities(why_no_proxies=proxies.why_missing() or "")
+        self._run_context = await start_cluster(_EXPERIMENT, self._settings, capabilities, view, self._exit_stack)
+        self._run_context.observer.start()
 
     async def _resolve_target_node(self, plan: Kill) -> int:
-        await self._arena.wait_for_role(plan)
-        (node,), _ = self._arena.choose(plan)
+        await self._run_context.wait_for_role(plan)
+        (node,), _ = self._run_context.choose(plan)
         return node
 
     def _inject(self, node: int, plan: FaultPlan) -> None:
         if node not in self.nodes:
             raise ValueError(f"there is no node {node}; the nodes are {', '.join(map(str, self.nodes))}")
-        fault = faults.fault_class(plan, self._arena.means)(plan, self._arena)
+        fault = faults.fault_class(plan, self._run_context.capabilities)(plan, self._run_context)
         self._active_faults.append(fault)
         self._thread.run(fault.inject())
         # The message layer has its proof only after the fault, when it has counted the messages that it dropped.
@@ -138,7 +138,7 @@ class ScriptedCluster:
         healed = self._active_faults[::-1]
         while self._active_faults:
             await self._active_faults.pop().heal()
-        await self._arena.processes.wait_ready(timeout=START_SECONDS)
+        await self._run_context.processes.wait_ready(timeout=START_SECONDS)
         for fault in healed:
             if isinstance(fault, InNodeFault) and not fault.proof.fired:
                 raise NotAsPlanned(f"'{fault.title}' had no measurable effect: {fault.proof.evidence}")

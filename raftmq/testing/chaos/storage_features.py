@@ -82,7 +82,7 @@ class StorageFeatures:
         experiment: Experiment,
         settings: Settings,
         bucket: str,
-        arena: RunContext,
+        run_context: RunContext,
         load: LoadContext,
         note: Callable[[str], None],
     ) -> None:
@@ -90,11 +90,11 @@ class StorageFeatures:
         self._plan = experiment.storage
         self._duration_s = experiment.duration
         self._settings = settings
-        self._arena = arena
+        self._run_context = run_context
         self._load = load
         self._report_progress = note
         self._topics = [TOPIC, *experiment.dedicated_topic_partitions]
-        self._bulk_topic = bulk.BulkTopic(self._plan, load, arena.nodes)
+        self._bulk_topic = bulk.BulkTopic(self._plan, load, run_context.nodes)
         self._folder = folder = settings.folder.resolve()
         (folder / "backup.key").write_text(secrets.token_hex(32))
         self._backup_cli = CliRunner(settings.python, folder, {}, ("--key-file", str(folder / "backup.key")))
@@ -136,7 +136,7 @@ class StorageFeatures:
         )
 
     async def _restart_all_nodes(self) -> None:
-        processes = self._arena.processes
+        processes = self._run_context.processes
         await asyncio.gather(*map(processes.kill, processes.nodes))
         for node in processes.nodes:
             await processes.start(node)
@@ -145,7 +145,7 @@ class StorageFeatures:
     async def _wait_for_cluster_version(self) -> int:
         """Wait until the new cluster has raised its version, and return that. A very old release reports none."""
         async with asyncio.timeout(_TIMEOUT_MS / 1000):
-            while (version := (await self._arena.admin.cluster.describe()).version) is not None:
+            while (version := (await self._run_context.admin.cluster.describe()).version) is not None:
                 if version.version == version.newest and not version.unheard:
                     return version.version
                 await asyncio.sleep(_POLL_S)
@@ -154,10 +154,10 @@ class StorageFeatures:
     async def fill(self, workloads: Workloads) -> None:
         """Fill the disks, let the features copy that, and add the load that replaces the oldest records."""
         self._report_progress(f"fill each node with {self._plan.fill_bytes:,} bytes")
-        await self._bulk_topic.fill(self._arena.admin)
+        await self._bulk_topic.fill(self._run_context.admin)
         sizes = await self._disk_sizes()
         self._load.recorder.write("storage", filled_bytes=min(sizes), bucket=self._backup_url.partition(":")[0])
-        start = partial(bulk.start, self._plan, self._arena.nodes, self._bulk_topic.next_value)
+        start = partial(bulk.start, self._plan, self._run_context.nodes, self._bulk_topic.next_value)
         await workloads.add("storage", self._plan.rate, start)
         if not self.joins_late:
             await self._start_features()
@@ -185,11 +185,11 @@ class StorageFeatures:
     async def _start_features(self) -> None:
         """Turn on tiering, and start the backup and the mirror."""
         for topic, size in ((TOPIC, LOCAL_BYTES), (bulk.TOPIC, self._bulk_topic.retention_bytes // 2)):
-            await self._arena.admin.admin.alter_topic(
+            await self._run_context.admin.admin.alter_topic(
                 topic, tiered=True, local_retention_bytes=size, timeout_ms=_TIMEOUT_MS
             )
         standby = await self._running.enter_async_context(running_cluster(self._new_cluster(STANDBY)))
-        source = bootstrap_addresses(self._arena.processes)
+        source = bootstrap_addresses(self._run_context.processes)
         every = f"{self._plan.backup_interval_s}s"
         # A second chain begins during the run, and the first one expires. At half the duration, a third full backup
         # would run just when the recovery is measured.
@@ -208,7 +208,7 @@ class StorageFeatures:
         held = max(self._plan.fill_bytes, *await self._disk_sizes())
         try:
             async with asyncio.timeout(FINISH_S + held / FINISH_BYTES_PER_S):
-                await record_contents(self._arena.admin, SOURCE, self._topics, recorder)
+                await record_contents(self._run_context.admin, SOURCE, self._topics, recorder)
                 sizes = [await self._remote_bytes(topic) for topic in (TOPIC, bulk.TOPIC)]
                 recorder.write("storage", tiered_bytes=sizes, restore_points=self._restore_point_count)
                 if self._standby_cluster is not None:
@@ -223,7 +223,10 @@ class StorageFeatures:
             await self._copying.aclose()
 
     async def _disk_sizes(self) -> list[int]:
-        return [await asyncio.to_thread(disk_bytes, self._arena.data_directory(node)) for node in self._arena.nodes]
+        return [
+            await asyncio.to_thread(disk_bytes, self._run_context.data_directory(node))
+            for node in self._run_context.nodes
+        ]
 
     async def _fail_over_and_restore(self, standby: NodeProcesses) -> None:
         # The next restore point may have begun under load, but the one after it has everything.
@@ -235,7 +238,7 @@ class StorageFeatures:
         while self._restore_point_count < complete:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         await self._copying.aclose()
-        await asyncio.gather(*map(self._arena.processes.kill, self._arena.nodes))
+        await asyncio.gather(*map(self._run_context.processes.kill, self._run_context.nodes))
         await self._record_and_write_to_copy(standby)
         self._report_progress("restore a new cluster from the bucket")
         restored = self._new_cluster(RESTORED, self._tiered_storage_config)
@@ -274,7 +277,7 @@ class StorageFeatures:
 
     async def _wait_for_uploads(self) -> None:
         """Wait for a restore point, and for the upload of the fill."""
-        older_half = len(self._arena.nodes) * self._bulk_topic.retention_bytes / 2
+        older_half = len(self._run_context.nodes) * self._bulk_topic.retention_bytes / 2
         while not self._restore_point_count or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
@@ -287,7 +290,7 @@ class StorageFeatures:
     async def _remote_bytes(self, topic: str) -> int:
         while True:
             with suppress(RaftmqError):
-                if (size := await self._arena.admin.monitoring.topic_size(topic)) is not None:
+                if (size := await self._run_context.admin.monitoring.topic_size(topic)) is not None:
                     return size.remote_bytes
             await asyncio.sleep(_POLL_S)
 

@@ -77,8 +77,8 @@ class Checker:
                 group = node_core.replicas.group(group_id)
                 if group is not None:
                     self._observe_replica(process, group)
-                elif (sight := self._last_observations.get((process.number, group_id))) is not None:
-                    self._observe_removed_replica(sight)
+                elif (observation := self._last_observations.get((process.number, group_id))) is not None:
+                    self._observe_removed_replica(observation)
         if self._turn_count % FULL_EVERY == 0:
             self.check_all_replicas()
 
@@ -132,46 +132,50 @@ class Checker:
         if before is not None and before.group is replica and before.shown == shown:
             return
         if before is None or before.group is not replica:
-            sight = self._observe_first(process, replica)
+            observation = self._observe_first(process, replica)
         elif before.generation != replica.generation:
-            sight = self._observe_snapshot_install(process, replica, before)
+            observation = self._observe_snapshot_install(process, replica, before)
         else:
-            sight = ReplicaObservation(process, replica, before, before.chains, before.terms)
-            self._diff_observed_logs(sight, before)
-        sight.shown = shown
+            observation = ReplicaObservation(process, replica, before, before.chains, before.terms)
+            self._diff_observed_logs(observation, before)
+        observation.shown = shown
         history = self.histories.for_group(replica.id)
         chain_count = len(history.chains)
-        history.record_up_to(sight.commit, lambda index: self._read_entry(sight, index))
-        self._last_observations[key] = sight
-        self._count(sight, before)
+        history.record_up_to(observation.commit, lambda index: self._read_entry(observation, index))
+        self._last_observations[key] = observation
+        self._count(observation, before)
         for invariant in self._invariants_by_hook["on_replica_changed"]:
-            invariant.on_replica_changed(sight)
-        sight.before = None  # one step back is enough
-        if chain_count <= sight.commit:
-            self._run_commit_hooks(sight, chain_count)
+            invariant.on_replica_changed(observation)
+        observation.before = None  # one step back is enough
+        if chain_count <= observation.commit:
+            self._run_commit_hooks(observation, chain_count)
 
-    def _observe_removed_replica(self, sight: ReplicaObservation) -> None:
+    def _observe_removed_replica(self, observation: ReplicaObservation) -> None:
         """Note the entries that a replica applied in the turn that removed it. No other replica may ever apply them."""
-        if sight.generation == sight.group.generation and not sight.process.node.store.has_failed:
-            history = self.histories.for_group(sight.group_id)
+        if observation.generation == observation.group.generation and not observation.process.node.store.has_failed:
+            history = self.histories.for_group(observation.group_id)
             chain_count = len(history.chains)
-            history.record_up_to(sight.group.machine.applied_index, lambda index: self._read_entry(sight, index))
-            self._run_commit_hooks(sight, chain_count)
+            history.record_up_to(
+                observation.group.machine.applied_index, lambda index: self._read_entry(observation, index)
+            )
+            self._run_commit_hooks(observation, chain_count)
 
-    def _run_commit_hooks(self, sight: ReplicaObservation, first: int) -> None:
-        if isinstance(sight.group.machine, PartitionMachine):
-            history = self.histories.for_group(sight.group_id)
+    def _run_commit_hooks(self, observation: ReplicaObservation, first: int) -> None:
+        if isinstance(observation.group.machine, PartitionMachine):
+            history = self.histories.for_group(observation.group_id)
             for index in range(first, len(history.chains)):
                 for invariant in self._invariants_by_hook["on_commit"]:
-                    invariant.on_commit(sight, history.entry(LogIndex(index)))
+                    invariant.on_commit(observation, history.entry(LogIndex(index)))
 
     def _run_deep_checks(self, process: NodeProcess, replica: Replica) -> None:
-        sight = self._last_observations.get((process.number, replica.id))
-        is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
-        if sight is None or not is_seen or process.node.store.has_failed or not replica.status.is_running:
+        observation = self._last_observations.get((process.number, replica.id))
+        is_seen = (
+            observation is not None and observation.group is replica and observation.generation == replica.generation
+        )
+        if observation is None or not is_seen or process.node.store.has_failed or not replica.status.is_running:
             return
         for invariant in self._invariants_by_hook["on_survey"]:
-            invariant.on_survey(sight)
+            invariant.on_survey(observation)
 
     def require_running(self, process: NodeProcess, replica: Replica) -> None:
         """Raise AssertionError for a halted replica, unless its node's disk was damaged or abandoned."""
@@ -226,39 +230,39 @@ class Checker:
         self, process: NodeProcess, replica: Replica, before: ReplicaObservation
     ) -> ReplicaObservation:
         """Observe a replica whose log was replaced by a snapshot."""
-        sight = self._observe_first(process, replica)
-        kept = min(before.last, sight.last)
-        while sight.chains[kept] != before.chains[kept]:
+        observation = self._observe_first(process, replica)
+        kept = min(before.last, observation.last)
+        while observation.chains[kept] != before.chains[kept]:
             kept = LogIndex(kept - 1)
-        sight.before = before
-        sight.kept = kept
-        sight.entries = tuple(entry for entry in sight.entries if entry.index > kept)
+        observation.before = before
+        observation.kept = kept
+        observation.entries = tuple(entry for entry in observation.entries if entry.index > kept)
         self.states["snapshots installed"] += 1
         if process.core.orders[replica.id] != replica.node.term:
             self.states["snapshots installed under a leader change"] += 1
-        return sight
+        return observation
 
-    def _read_entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
+    def _read_entry(self, observation: ReplicaObservation, index: LogIndex) -> LogEntry:
         """Return an entry of the observed log, including its payload."""
-        replica = sight.group
+        replica = observation.group
         if index < replica.row.raft_start:
             return self.histories.for_group(replica.id).entry(index)
         try:
-            entry = replica.entry(index) or sight.process.node.peek(replica.generation, index)
+            entry = replica.entry(index) or observation.process.node.peek(replica.generation, index)
             return self.resolve_placeholders(replica, [entry])[0] if entry.is_placeholder else entry
         except StorageError:
             where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
 
-    def _diff_observed_logs(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
+    def _diff_observed_logs(self, observation: ReplicaObservation, before: ReplicaObservation) -> None:
         """Find the entries that were removed or appended since `before`, by comparing the log's running checksums.
 
         An entry can be replaced and leave the cache between two observations. Its term then shows that.
         """
-        group = sight.group
-        chains = sight.chains
-        terms = sight.terms
-        kept = min(before.last, sight.last)
+        group = observation.group
+        chains = observation.chains
+        terms = observation.terms
+        kept = min(before.last, observation.last)
         while kept > 0:
             entry = group.entry(LogIndex(kept))
             if entry is None or entry.is_placeholder:
@@ -270,23 +274,25 @@ class Checker:
             kept = LogIndex(kept - 1)
         if kept < before.last:
             self.states["truncations"] += 1
-        if kept == sight.last and kept == before.last:
-            sight.kept = LogIndex(kept)
+        if kept == observation.last and kept == before.last:
+            observation.kept = LogIndex(kept)
             return
         del chains[kept + 1 :], terms[kept + 1 :]
-        sight.kept = LogIndex(kept)
-        sight.entries = tuple([self._read_entry(sight, LogIndex(index)) for index in range(kept + 1, sight.last + 1)])
-        chains += [entry.chain for entry in sight.entries]
-        terms += [entry.term for entry in sight.entries]
+        observation.kept = LogIndex(kept)
+        observation.entries = tuple(
+            [self._read_entry(observation, LogIndex(index)) for index in range(kept + 1, observation.last + 1)]
+        )
+        chains += [entry.chain for entry in observation.entries]
+        terms += [entry.term for entry in observation.entries]
 
-    def _count(self, sight: ReplicaObservation, before: ReplicaObservation | None) -> None:
-        if sight.role is Role.LEADER and not sight.was_leader:
+    def _count(self, observation: ReplicaObservation, before: ReplicaObservation | None) -> None:
+        if observation.role is Role.LEADER and not observation.was_leader:
             self.states["leaders elected"] += 1
-            if sight.last - 1 > sight.commit:
+            if observation.last - 1 > observation.commit:
                 self.states["leader changes with uncommitted entries"] += 1
-        if before is not None and before.is_suspect and not sight.is_suspect:
+        if before is not None and before.is_suspect and not observation.is_suspect:
             self.states["suspect replicas cleared"] += 1
-        if before is not None and sight.generation == before.generation and sight.start > before.start:
+        if before is not None and observation.generation == before.generation and observation.start > before.start:
             self.states["trims applied"] += 1
 
 

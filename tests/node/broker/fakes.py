@@ -246,7 +246,7 @@ class FakeHost(FakeReplicas):
         max_bytes: int,
         min_bytes: int,
         max_wait_ms: int,
-        sight: Visibility = Visibility.COMMITTED,
+        observation: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
         memory: object = None,
     ) -> FetchResult:
@@ -288,7 +288,7 @@ class FakeHost(FakeReplicas):
         min_bytes: int,
         max_wait_ms: int,
         min_offset: Offset,
-        sight: Visibility = Visibility.COMMITTED,
+        observation: Visibility = Visibility.COMMITTED,
         memory: object = None,
     ) -> FetchResult:
         self.replica_reads.append((group_id, offset, min_offset))

@@ -38,12 +38,14 @@ def transaction(epoch: int = 3) -> types_pb2.Transaction:
 async def end(node: Node, epoch: int = 4, *, commit: bool = True) -> None:
     """End the transaction as its coordinator would. The producer is in `epoch` afterwards."""
     decided = TransactionEnd(ProducerId(PRODUCER), epoch, commit, coordinator=1, is_new_epoch=True)
-    for at in (GroupId(101), GroupId(102)):
-        await node.coordinator.end_transaction(at, ["g"] if has_group(node, at) else ["gone"], decided, 5_000)
+    for raft_group in (GroupId(101), GroupId(102)):
+        await node.coordinator.end_transaction(
+            raft_group, ["g"] if has_group(node, raft_group) else ["gone"], decided, 5_000
+        )
 
 
-def has_group(node: Node, at: GroupId) -> bool:
-    return "g" in node.coordinator.machine(at).groups
+def has_group(node: Node, raft_group: GroupId) -> bool:
+    return "g" in node.coordinator.machine(raft_group).groups
 
 
 async def fetched(node: Node, *, despite: bool = False, **values: object) -> groups_pb2.FetchOffsetsResponse:
@@ -97,9 +99,9 @@ async def test_offset_commit_that_races_with_the_transaction_end_is_fenced(
     async def end_meanwhile() -> None:
         transactions.on_enlist = None
         transactions.errors = [FencedProducer("it is over")]
-        for at in (GroupId(101), GroupId(102)):  # its producer stays in its epoch, which so tells nothing
+        for raft_group in (GroupId(101), GroupId(102)):  # its producer stays in its epoch, which so tells nothing
             await node.coordinator.end_transaction(
-                at, [], TransactionEnd(ProducerId(PRODUCER), 3, commit=True, coordinator=1), 5_000
+                raft_group, [], TransactionEnd(ProducerId(PRODUCER), 3, commit=True, coordinator=1), 5_000
             )
 
     transactions.on_enlist = end_meanwhile

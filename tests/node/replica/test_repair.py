@@ -328,10 +328,10 @@ def test_accepting_the_loss_of_two_ranges_returns_a_partial_count_if_the_second_
     lose_everywhere(alone, 5, 8)
     replace_file = FileRepair._replace
 
-    async def failing(self, file, remains):
+    async def failing(self, file, salvaged):
         if 8 in file.offsets:
             raise NotReady("the disk is too full")
-        return await replace_file(self, file, remains)
+        return await replace_file(self, file, salvaged)
 
     monkeypatch.setattr(FileRepair, "_replace", failing)
     assert alone.give_up(5, 8) == 1

@@ -53,13 +53,13 @@ class Setting:
         )
 
     async def beat(
-        self, at: GroupId, member_id: str, epoch: int = 0, *owned: int, wait_ms: int = 0, leave: bool = False
+        self, raft_group: GroupId, member_id: str, epoch: int = 0, *owned: int, wait_ms: int = 0, leave: bool = False
     ) -> tuple[int, list[int]]:
         """Return the (epoch, partitions) that the member receives."""
         member = Member(member_id, ("orders",) if epoch == 0 else (), SESSION_MS, SESSION_MS)
         has = frozenset(TopicPartition(ORDERS.topic_id, number) for number in owned)
         standing = await self.coordinator.heartbeat(
-            at, "g", MemberHeartbeat(member, epoch, None, has, leave), wait_ms, 5_000
+            raft_group, "g", MemberHeartbeat(member, epoch, None, has, leave), wait_ms, 5_000
         )
         return standing.epoch, [one.partition for one in standing.assigned]
 
@@ -75,8 +75,8 @@ class Setting:
         await self.look()
         await self.look()
 
-    def members(self, at: GroupId) -> set[str]:
-        group = self.coordinator.machine(at).groups.get("g")
+    def members(self, raft_group: GroupId) -> set[str]:
+        group = self.coordinator.machine(raft_group).groups.get("g")
         return set() if group is None else set(group.members)
 
 

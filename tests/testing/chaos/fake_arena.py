@@ -172,7 +172,7 @@ class SingleLeaderObserver:
 
 
 @asynccontextmanager
-async def arena(
+async def run_context(
     folder: Path, *, nodes: int = 3, proxied: bool = True, alive: bool = True
 ) -> AsyncIterator[tuple[RunContext, list[str]]]:
     """Yield the run context and the list of requested actions.
@@ -222,7 +222,9 @@ async def arena(
                     node: Shim(folder / "no.so", folder / f"{node}.cells", keeps_synced=True) for node in built.nodes
                 },
                 frames={node: NodeFaultControls(folder / f"{node}.frames", create=True) for node in built.nodes},
-                means=Capabilities() if proxied else Capabilities(why_no_proxies="no proxies", why_no_disks="no root"),
+                capabilities=Capabilities()
+                if proxied
+                else Capabilities(why_no_proxies="no proxies", why_no_disks="no root"),
                 rng=random.Random(1),
                 python="/bin/false",
                 worker_processes=worker_processes,

@@ -12,7 +12,7 @@ import pytest
 from raftmq.errors import DeadlineExceeded
 from raftmq.testing.chaos import cluster_monitor
 from raftmq.testing.history.jsonl_recorder import Recorder
-from tests.testing.chaos.fake_arena import N1
+from tests.testing.chaos.fake_run_context import N1
 
 
 async def test_chaos_monitor_identifies_a_partition_leader_that_takes_two_seconds_to_respond(

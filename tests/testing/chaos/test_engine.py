@@ -33,7 +33,7 @@ from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, RunOutcome, Verdict, judge_folder
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.load.tasks import run_in_background
-from tests.testing.chaos import fake_arena
+from tests.testing.chaos import fake_run_context
 
 pytestmark = pytest.mark.extended
 
@@ -58,9 +58,9 @@ def broken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
     @asynccontextmanager
     async def world(folder: Path) -> AsyncIterator[RunContext]:
-        async with fake_arena.arena(folder, proxied=False) as (arena, _):
-            arena.admin = NoTopics()  # type: ignore[assignment]
-            yield arena
+        async with fake_run_context.run_context(folder, proxied=False) as (run_context, _):
+            run_context.admin = NoTopics()  # type: ignore[assignment]
+            yield run_context
 
     monkeypatch.setattr(engine, "start_cluster", come_up)
 
@@ -151,9 +151,11 @@ async def test_chaos_faults_run_concurrently_unless_the_experiment_sets_one_at_a
     plan = parse(
         f"name: x\nshows: y\none_at_a_time: {one_at_a_time}\nfaults: [{{fault: kill, at: 0, lasts: 0}}]", source="x"
     )
-    async with fake_arena.arena(tmp_path) as (arena, done):
-        arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
+    async with fake_run_context.run_context(tmp_path) as (run_context, done):
+        run_context.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
+        run = FaultScheduler(
+            plan, 1, run_context, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), []
+        )
         occurrence = FaultOccurrence(0, 0, Kill(fault="kill", at=0, target=1))
         began = asyncio.get_running_loop().time()
         await asyncio.gather(*(run._run_occurrence(occurrence, began) for _ in range(2)))
@@ -166,8 +168,10 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
 ) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"
     plan = parse(f"name: x\nshows: y\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]", source="x")
-    async with fake_arena.arena(tmp_path) as (arena, _):
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
+    async with fake_run_context.run_context(tmp_path) as (run_context, _):
+        run = FaultScheduler(
+            plan, 1, run_context, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), []
+        )
 
         async def run_fault(*_: object) -> None:
             run.log.append({"repeat_of": 0, "fired": outcomes[len(run.log)]})
@@ -191,8 +195,8 @@ async def test_missed_faults_are_not_repeated_after_the_application_has_crashed(
 async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_growth(monkeypatch, also, paused):
     plan = parse(f"name: x\nshows: y\none_at_a_time: true\nalso: {also}\nfaults: [{{fault: kill, at: 0}}]", source="x")
     clock = SimpleNamespace(now_us=0)
-    arena = SimpleNamespace(processes=mock.AsyncMock())
-    run = FaultScheduler(plan, 1, arena, clock, None, [])
+    run_context = SimpleNamespace(processes=mock.AsyncMock())
+    run = FaultScheduler(plan, 1, run_context, clock, None, [])
 
     async def sleep(seconds):
         clock.now_us += max(0, round(seconds * 1e6))
@@ -241,10 +245,12 @@ async def test_run_names_a_fault_that_waits_long_for_its_moment(tmp_path, monkey
             await asyncio.sleep(0)
 
     monkeypatch.setattr("raftmq.testing.chaos.faults.base.Fault.wait_for_target", wait_until_due)
-    async with fake_arena.arena(tmp_path) as (arena, _):
+    async with fake_run_context.run_context(tmp_path) as (run_context, _):
         view = ProgressView(Console(quiet=True), "x")
         view.show_event = notes.append
-        await FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), view, [])._run_fault(plan.faults[0], 0)
+        await FaultScheduler(plan, 1, run_context, Recorder(tmp_path / "history"), view, [])._run_fault(
+            plan.faults[0], 0
+        )
     assert len(notes) == 2 + waits  # the others report the injection and the healing
 
 
@@ -252,8 +258,10 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
     repeat = "{end: 9, lasts: [1, 1], pause: [1, 1]}"
     text = f"name: x\nshows: y\none_at_a_time: true\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]"
     plan = parse(text, source="x")
-    async with fake_arena.arena(tmp_path) as (arena, _):
-        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), [])
+    async with fake_run_context.run_context(tmp_path) as (run_context, _):
+        run = FaultScheduler(
+            plan, 1, run_context, Recorder(tmp_path / "history"), ProgressView(Console(quiet=True), "x"), []
+        )
         for _attempt in range(2):
             await run._run_occurrence(
                 FaultOccurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60

@@ -19,7 +19,7 @@ from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, ld_preload, processes
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.node_faults import Order, Write
-from tests.testing.chaos import fake_arena
+from tests.testing.chaos import fake_run_context
 
 pytestmark = pytest.mark.extended
 
@@ -85,9 +85,9 @@ BARE: list[dict[str, Any]] = [
 """What is made otherwise where there are neither proxies nor root."""
 
 
-def of(plan: dict[str, Any], arena: RunContext) -> Fault[Any]:
+def of(plan: dict[str, Any], run_context: RunContext) -> Fault[Any]:
     checked = PLAN.validate_python({"at": 1, "lasts": 0} | plan)
-    return faults.fault_class(checked, arena.means)(checked, arena)
+    return faults.fault_class(checked, run_context.capabilities)(checked, run_context)
 
 
 async def once(fault: Fault[Any]) -> None:
@@ -116,13 +116,13 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, 0.05)
 
 
-def assert_undone(arena: RunContext, done: list[str]) -> None:
+def assert_undone(run_context: RunContext, done: list[str]) -> None:
     asked = Counter(tuple(one.split(" ", 1)) for one in done if " " in one)
     for there, back in (("add", "remove"), ("disable", "enable"), ("pause", "resume"), ("end", "revive")):
         assert {what: n for (verb, what), n in asked.items() if verb == there} == {
             what: n for (verb, what), n in asked.items() if verb == back
         }
-    for cells in (*arena.shims.values(), *arena.frames.values()):
+    for cells in (*run_context.shims.values(), *run_context.frames.values()):
         assert [cells[i] for i in range(16) if i != Order.DELAY_MS] == [0] * 15
 
 
@@ -137,33 +137,36 @@ async def test_chaos_fault_that_had_no_measurable_effect_is_not_counted_as_injec
     plan: dict[str, Any], tmp_path: Path
 ) -> None:
     # Writes to this file fail, and not for want of room.
-    async with fake_arena.arena(tmp_path, nodes=4 if plan["fault"] == "move-replicas" else 3) as (arena, done):
-        ballast = arena.topology.config.node(1).data_directory / disk_mounts.BALLAST
+    async with fake_run_context.run_context(tmp_path, nodes=4 if plan["fault"] == "move-replicas" else 3) as (
+        run_context,
+        done,
+    ):
+        ballast = run_context.topology.config.node(1).data_directory / disk_mounts.BALLAST
         ballast.symlink_to("/proc/self/oom_score_adj")
-        fault = of(plan, arena)
+        fault = of(plan, run_context)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
         assert not fault.proof.violation
-        assert_undone(arena, done)
+        assert_undone(run_context, done)
 
 
 @pytest.mark.parametrize("plan", BARE, ids=_id)
 async def test_chaos_fault_without_toxiproxy_is_not_counted_as_injected_if_it_had_no_effect(
     plan: dict[str, Any], tmp_path: Path
 ) -> None:
-    async with fake_arena.arena(tmp_path, proxied=False) as (arena, done):
-        fault = of(plan, arena)
+    async with fake_run_context.run_context(tmp_path, proxied=False) as (run_context, done):
+        fault = of(plan, run_context)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
-        assert_undone(arena, done)
+        assert_undone(run_context, done)
 
 
 @pytest.mark.parametrize("plan", [one for one in PROXIED if one["fault"] in ("cut", "disturb")], ids=_id)
 async def test_chaos_network_fault_on_an_already_dead_link_is_not_counted_as_injected(
     plan: dict[str, Any], tmp_path: Path
 ) -> None:
-    async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
-        fault = of(plan, arena)
+    async with fake_run_context.run_context(tmp_path, alive=False) as (run_context, _):
+        fault = of(plan, run_context)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
 
@@ -171,27 +174,27 @@ async def test_chaos_network_fault_on_an_already_dead_link_is_not_counted_as_inj
 async def test_chaos_node_drain_is_not_counted_as_injected_on_a_node_without_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with fake_arena.arena(tmp_path, nodes=4) as (arena, _):
-        monkeypatch.setattr(arena.admin, "list_replicas", AsyncMock(return_value=[]))
-        monkeypatch.setattr(arena.admin, "wait", AsyncMock(return_value=SimpleNamespace(state="done")))
-        fault = of({"fault": "drain-node", "target": 4}, arena)
+    async with fake_run_context.run_context(tmp_path, nodes=4) as (run_context, _):
+        monkeypatch.setattr(run_context.admin, "list_replicas", AsyncMock(return_value=[]))
+        monkeypatch.setattr(run_context.admin, "wait", AsyncMock(return_value=SimpleNamespace(state="done")))
+        fault = of({"fault": "drain-node", "target": 4}, run_context)
         await fault.inject()
         assert fault.proof.evidence["drained"] == "done"
         assert not fault.proof.fired
 
 
 async def test_chaos_cpu_starvation_is_not_counted_as_injected_on_a_dead_node(tmp_path: Path) -> None:
-    async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
-        fault = of({"fault": "starve"}, arena)
+    async with fake_run_context.run_context(tmp_path, alive=False) as (run_context, _):
+        fault = of({"fault": "starve"}, run_context)
         await once(fault)
         assert not fault.proof.fired
 
 
 async def test_chaos_crash_fault_is_rejected_if_another_crash_is_already_armed_on_that_node(tmp_path: Path) -> None:
-    async with fake_arena.arena(tmp_path) as (arena, _):
-        cells = arena.frames[fake_arena.N1]
+    async with fake_run_context.run_context(tmp_path) as (run_context, _):
+        cells = run_context.frames[fake_run_context.N1]
         cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC] = Write.SNAPSHOT_INSTALL, 1
-        fault = of({"fault": "die", "write": "hard-state"}, arena)
+        fault = of({"fault": "die", "write": "hard-state"}, run_context)
         with pytest.raises(NotAsPlanned, match="already set a crash point on node 1"):
             await fault.inject()
         await fault.heal()
@@ -216,8 +219,8 @@ def test_every_chaos_fault_type_has_a_test_for_the_case_that_it_has_no_effect() 
         *faults._WITHOUT_DISKS.values(),
     }
     tried = {
-        faults.fault_class(PLAN.validate_python({"at": 1} | plan), means)
-        for plans, means in (
+        faults.fault_class(PLAN.validate_python({"at": 1} | plan), capabilities)
+        for plans, capabilities in (
             (PROXIED, Capabilities()),
             (BARE, Capabilities(why_no_proxies="none", why_no_disks="no root")),
         )

@@ -14,7 +14,7 @@ from raftmq.testing.chaos.fault_targets import TOPIC
 from raftmq.testing.chaos.workloads.shared_state import lag_of
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
-from tests.testing.chaos import fake_arena
+from tests.testing.chaos import fake_run_context
 
 pytestmark = pytest.mark.extended
 
@@ -36,9 +36,12 @@ async def test_chaos_final_replica_read_retries_at_a_later_offset_if_retention_m
 
     monkeypatch.setattr(broker_pb2_grpc, "BrokerStub", lambda _channel: SimpleNamespace(Fetch=fetch))
     monkeypatch.setattr(final_readback, "AGAIN_S", 0)
-    async with fake_arena.arena(tmp_path) as (arena, _):
-        arena.admin = cast(Any, SimpleNamespace(list_offsets=list_offsets))
-        assert await final_readback._read_replica_checksums(arena, fake_arena.N1, TOPIC, bounds(50)) is not None
+    async with fake_run_context.run_context(tmp_path) as (run_context, _):
+        run_context.admin = cast(Any, SimpleNamespace(list_offsets=list_offsets))
+        assert (
+            await final_readback._read_replica_checksums(run_context, fake_run_context.N1, TOPIC, bounds(50))
+            is not None
+        )
     assert asked == [100, 300]
 
 

@@ -189,8 +189,8 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
 
     monkeypatch.setattr(proxy_probe, "probe_port", look)
     ports = {"clients-1": 1, "kafka-1": 2, "amqp-1": 3, "sqs-1": 4}
-    arena = SimpleNamespace(proxies=SimpleNamespace(listen=ports), topology=SimpleNamespace(tls=None))
-    port, before = await network.probe_until_answered(arena, ports, pings=1)
+    run_context = SimpleNamespace(proxies=SimpleNamespace(listen=ports), topology=SimpleNamespace(tls=None))
+    port, before = await network.probe_until_answered(run_context, ports, pings=1)
     assert before.answered_ms == (await look(port, network.required_silence_s(before))).answered_ms == 2_000
 
 

@@ -20,7 +20,7 @@ from raftmq.testing.chaos.raft_roles import RoleProof, RoleTracker
 from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import history_from_events
 from tests.support.chaos.verdict import FIRED, TEXT
-from tests.testing.chaos import fake_arena
+from tests.testing.chaos import fake_run_context
 from tests.testing.history.events import good, history
 
 GROUPS = {"/0": 0, "records/0": 1, "__groups/5": 2}
@@ -41,7 +41,7 @@ class Nodes:
         for node, group in ((3, 0), (2, 1), (1, 2)):
             self.log(node, "began", group, 1)
         none: Any = None
-        self.arena = RunContext(
+        self.run_context = RunContext(
             folder=folder,
             topology=topology.build(ClusterPlan(nodes=4), folder, proxied=False),
             processes=cast(Any, self),
@@ -52,7 +52,7 @@ class Nodes:
             proxies=None,
             shims={},
             frames={},
-            means=Capabilities(),
+            capabilities=Capabilities(),
             rng=random.Random(1),
             python="python",
             worker_processes=none,
@@ -80,10 +80,10 @@ class Nodes:
         return node != 4
 
     def choose(self, target: Any) -> tuple[NodeId, ...]:
-        return self.arena.choose(kill(target))[0]
+        return self.run_context.choose(kill(target))[0]
 
     def aim(self, role: str) -> RoleProof:
-        proof = self.arena.choose(kill(role))[1]
+        proof = self.run_context.choose(kill(role))[1]
         assert proof is not None
         return proof
 
@@ -133,9 +133,9 @@ def test_fault_is_not_injected_if_no_node_has_the_target_role(nodes: Nodes, role
 def test_chaos_run_no_longer_treats_a_node_as_leader_once_its_process_exits_or_restarts(nodes: Nodes) -> None:
     for pid in (None, 999):  # the node is down, and then its next process has not logged anything yet
         nodes.pids[2] = pid
-        assert nodes.arena.roles.current_leadership("records/0").leader is None
+        assert nodes.run_context.roles.current_leadership("records/0").leader is None
     nodes.start(2)
-    assert nodes.arena.roles.current_leadership("records/0").leader is None
+    assert nodes.run_context.roles.current_leadership("records/0").leader is None
 
 
 @pytest.mark.parametrize("role", GROUP_OF_ROLE)
@@ -143,7 +143,7 @@ def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fau
     proof = nodes.aim(role)
     (successor, *_) = set(nodes.nodes) - set(proof.nodes)
     nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
-    proof.seen = nodes.arena.roles.current_leadership(proof.seen.partition)
+    proof.seen = nodes.run_context.roles.current_leadership(proof.seen.partition)
     found = verdict(proof)
     assert found.level is RunOutcome.INVALID
     assert f"was hit, but {proof.seen}" in found.reasons[0]
@@ -154,7 +154,7 @@ def test_chaos_run_is_invalid_if_the_targeted_follower_became_leader_before_the_
     proof = nodes.aim("follower")
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
-    proof.seen = nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(node)])
+    proof.seen = nodes.run_context.roles.leadership_at_stop(proof.seen, [NodeId(node)])
     assert f"node {node} was not a follower of records/0 when it was hit" in verdict(proof).reasons[0]
 
 
@@ -162,9 +162,9 @@ def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_lea
     proof = nodes.aim("leader")
     nodes.pids[2] = None
     nodes.log(1, "began", 1, 2)
-    assert nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(2)]).leader == 2
+    assert nodes.run_context.roles.leadership_at_stop(proof.seen, [NodeId(2)]).leader == 2
     nodes.log(2, "ended", 1, 1)
-    proof.seen = nodes.arena.roles.leadership_at_stop(proof.seen, [NodeId(2)])
+    proof.seen = nodes.run_context.roles.leadership_at_stop(proof.seen, [NodeId(2)])
     assert "records/0 had no leader when node 2 was hit" in verdict(proof).reasons[0]
 
 
@@ -179,7 +179,7 @@ async def test_chaos_fault_aimed_at_the_leader_waits_until_a_leader_is_elected(
 ) -> None:
     monkeypatch.setattr(fault_targets, "ROLE_SECONDS", 3600)
     nodes.log(2, "ended", 1, 1)
-    waiting = asyncio.create_task(nodes.arena.wait_for_role(kill("leader")))
+    waiting = asyncio.create_task(nodes.run_context.wait_for_role(kill("leader")))
     await asyncio.sleep(0)
     assert not waiting.done()
     nodes.log(3, "began", 1, 2)
@@ -193,7 +193,7 @@ async def test_chaos_fault_aimed_at_the_leader_waits_until_a_leader_is_elected(
 async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_is_set_up(
     plan: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with fake_arena.arena(tmp_path) as (world, _):
+    async with fake_run_context.run_context(tmp_path) as (world, _):
 
         async def elect(*_arguments: Any, **_named: Any) -> tuple[int, proxy_probe.ProbeObservation]:
             world.processes.log_file(NodeId(2)).write_text("event='leadership began' group=1 term=2\n")
@@ -201,7 +201,7 @@ async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_
 
         monkeypatch.setattr(network, "probe_until_answered", elect)
         checked = TypeAdapter(FaultPlan).validate_python(plan | {"at": 1})
-        fault = faults.fault_class(checked, world.means)(checked, world)
+        fault = faults.fault_class(checked, world.capabilities)(checked, world)
         await fault.inject()
         await fault.heal()
     assert fault.proof.role is not None

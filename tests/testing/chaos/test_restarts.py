@@ -15,7 +15,7 @@ from raftmq.testing.chaos.fault_schema import RollingRestart, Upgrade
 from raftmq.testing.chaos.faults.processes import RollingRestartFault, leadership_handover_counts
 from raftmq.testing.chaos.faults.upgrade import UpgradeFault
 from raftmq.testing.chaos.topology import LaunchScript
-from tests.testing.chaos import fake_arena
+from tests.testing.chaos import fake_run_context
 
 
 def log(*events: str) -> str:
@@ -59,7 +59,7 @@ def test_rolling_restart_counts_no_leader_transfers_if_the_node_never_logged_a_s
     assert leadership_handover_counts(log("'starting'", began(0), began(1))) == (2, 2)
 
 
-class ExitingProcesses(fake_arena.StubbornProcesses):
+class ExitingProcesses(fake_run_context.StubbornProcesses):
     """Fake processes that exit with a given status and leave a log."""
 
     status = 0
@@ -82,11 +82,11 @@ class ExitingProcesses(fake_arena.StubbornProcesses):
 
 
 async def restarted(tmp_path: Path, **differently: Any) -> tuple[bool, str]:
-    async with fake_arena.arena(tmp_path) as (arena, done):
-        arena.processes = ExitingProcesses(arena.topology.config, tmp_path, None, done)
+    async with fake_run_context.run_context(tmp_path) as (run_context, done):
+        run_context.processes = ExitingProcesses(run_context.topology.config, tmp_path, None, done)
         for name, value in differently.items():
-            setattr(arena.processes, name, value)
-        fault = RollingRestartFault(RollingRestart(fault="rolling-restart", at=1), arena)
+            setattr(run_context.processes, name, value)
+        fault = RollingRestartFault(RollingRestart(fault="rolling-restart", at=1), run_context)
         await fault.inject()
         await fault.heal()
         return fault.proof.fired, fault.proof.violation
@@ -125,10 +125,10 @@ def command_of(launcher: LaunchScript, node: int) -> str:
 
 
 async def upgraded(tmp_path: Path, launcher: LaunchScript, **plan: Any) -> UpgradeFault:
-    async with fake_arena.arena(tmp_path / "run") as (arena, done):
-        arena.processes = ExitingProcesses(arena.topology.config, tmp_path, None, done)
-        arena.launcher = launcher
-        fault = UpgradeFault(Upgrade(fault="upgrade", at=1, **plan), arena)
+    async with fake_run_context.run_context(tmp_path / "run") as (run_context, done):
+        run_context.processes = ExitingProcesses(run_context.topology.config, tmp_path, None, done)
+        run_context.launcher = launcher
+        fault = UpgradeFault(Upgrade(fault="upgrade", at=1, **plan), run_context)
         await fault.inject()
         return fault
 
@@ -167,6 +167,6 @@ async def test_chaos_upgrade_fault_retries_raising_the_cluster_version_until_all
             raise errors.pop()
         return SimpleNamespace(version=version, behind=())
 
-    monkeypatch.setattr(fake_arena.Idle, "raise_version", raise_version)
+    monkeypatch.setattr(fake_run_context.Idle, "raise_version", raise_version)
     fault = await upgraded(tmp_path, LaunchScript(tmp_path, "/bin/echo"), raise_version=True)
     assert fault.proof.fired

@@ -5,8 +5,8 @@
 
 The depth is the range from *low* to the end of the leader's log, committed or not. Low is the log start, or the
 position of the slowest group (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention but
-enforced at each append. With groups it bounds consumer lag. Transaction markers and aborted records do not count
-(``hidden_offsets``), nor does the compacted part of the log.
+enforced at each append. With groups it bounds consumer lag. Transaction markers and aborted records do not count,
+nor does the compacted part of the log.
 
 A queue group may have its own limit on its backlog (``QueueGroupDepth``). A batch must fit within that limit too.
 

@@ -89,26 +89,26 @@ class EntryCopyExchange:
         self._remote_log = remote
         self.peer_methods = FETCH_COPIES.handled_by(self._serve_entries_to_peer)
 
-    async def fetch_missing_entries(self, replica: Replica, remains: SalvagedSegment, applied: LogIndex) -> Search:
-        """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
+    async def fetch_missing_entries(self, replica: Replica, salvaged: SalvagedSegment, applied: LogIndex) -> Search:
+        """Add the missing entries to `salvaged`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
-        search.may_become_readable = remains.content.whole is None and self._may_become_readable(remains.generation)
+        search.may_become_readable = salvaged.content.whole is None and self._may_become_readable(salvaged.generation)
         if search.may_become_readable:
             search.unreached.append(f"the disk of node {replica.me.node}, which reports read errors,")
-        cached = [replica.entry(LogIndex(index)) for run in remains.missing_runs() for index in run]
-        remains.add_copies(list(filter(None, cached)), partial(_matches_local_log, replica, remains, search, 0))
+        cached = [replica.entry(LogIndex(index)) for run in salvaged.missing_runs() for index in run]
+        salvaged.add_copies(list(filter(None, cached)), partial(_matches_local_log, replica, salvaged, search, 0))
         for node in self._other_nodes(replica):
-            if not remains.missing_runs():
+            if not salvaged.missing_runs():
                 return search
             if self._replicas.silence_ms(node) < SILENT_MS:
                 with suppress(RaftmqError, CorruptEntry):  # An earlier release responds with Unimplemented.
-                    if await self._fetch_from_node(node, replica, remains, search, set_aside=False):
-                        await self._fetch_from_node(node, replica, remains, search, set_aside=True)
+                    if await self._fetch_from_node(node, replica, salvaged, search, set_aside=False):
+                        await self._fetch_from_node(node, replica, salvaged, search, set_aside=True)
                     search.asked.add(node)
                     continue
             search.unreached.append(f"node {node}")
         try:
-            await self._fetch_from_object_store(replica, remains, search)
+            await self._fetch_from_object_store(replica, salvaged, search)
         except RaftmqError:
             search.unreached.append("the object store")
         return search
@@ -124,11 +124,11 @@ class EntryCopyExchange:
         return sorted(nodes - {replica.me.node})
 
     async def _fetch_from_node(
-        self, node: NodeId, replica: Replica, remains: SalvagedSegment, search: Search, *, set_aside: bool
+        self, node: NodeId, replica: Replica, salvaged: SalvagedSegment, search: Search, *, set_aside: bool
     ) -> bool:
         """Add what one copy of the log on `node` has. Return whether that node also has one that it set aside."""
         has_set_aside = False
-        for run in remains.missing_runs():
+        for run in salvaged.missing_runs():
             copies = list[LogEntry]()
             index = run.start
             committed = 0
@@ -146,17 +146,17 @@ class EntryCopyExchange:
                 search.log_start = max(search.log_start, response.log_start_offset)
             search.given_up.update(copy.index for copy in copies if copy.is_placeholder)
             is_ours = partial(
-                _matches_local_log, replica, remains, search, committed, lowest_term=remains.lowest_term(run)
+                _matches_local_log, replica, salvaged, search, committed, lowest_term=salvaged.lowest_term(run)
             )
-            search.fetched_bytes += remains.add_copies(copies, is_ours)
-            rejected = (copy.index for copy in copies if copy.index not in remains.entries and not copy.is_placeholder)
-            search.is_undecided |= not all(_known_term(replica, remains, index) for index in rejected)
+            search.fetched_bytes += salvaged.add_copies(copies, is_ours)
+            rejected = (copy.index for copy in copies if copy.index not in salvaged.entries and not copy.is_placeholder)
+            search.is_undecided |= not all(_known_term(replica, salvaged, index) for index in rejected)
         return has_set_aside
 
-    async def _fetch_from_object_store(self, replica: Replica, remains: SalvagedSegment, search: Search) -> None:
+    async def _fetch_from_object_store(self, replica: Replica, salvaged: SalvagedSegment, search: Search) -> None:
         if (manifest := replica.manifest) is None:
             return
-        for run in remains.missing_runs():
+        for run in salvaged.missing_runs():
             copies = list[LogEntry]()
             index = run.start
             while (segments := list(islice(manifest.from_index(LogIndex(index)), 1))) and (
@@ -164,8 +164,8 @@ class EntryCopyExchange:
             ) < run.stop:
                 copies += await self._remote_log().entries(replica.id, segments, LogIndex(index))
                 index = copies[-1].index + 1
-            search.fetched_bytes += remains.add_copies(
-                copies, partial(_matches_local_log, replica, remains, search, index - 1)
+            search.fetched_bytes += salvaged.add_copies(
+                copies, partial(_matches_local_log, replica, salvaged, search, index - 1)
             )
 
     async def _serve_entries_to_peer(
@@ -219,9 +219,9 @@ class EntryCopyExchange:
             try:
                 entries = self._store.read_entries(generation, first, LogIndex(last), PART_BYTES)
             except SegmentDamaged as damage:
-                if (remains := Rewriter(self._store).salvage_file(generation, damage.number)) is not None:
-                    entries, next_index = _intact_entries(remains, range(first, min(wanted.stop, damage.next_index)))
-                    return _EntriesForPeer(entries, next_index, damage, is_unreadable=remains.content.whole is None)
+                if (salvaged := Rewriter(self._store).salvage_file(generation, damage.number)) is not None:
+                    entries, next_index = _intact_entries(salvaged, range(first, min(wanted.stop, damage.next_index)))
+                    return _EntriesForPeer(entries, next_index, damage, is_unreadable=salvaged.content.whole is None)
             except StorageError as error:
                 is_unreadable = is_io_error(error)
             else:
@@ -229,10 +229,10 @@ class EntryCopyExchange:
         return _EntriesForPeer([], first + 1 if first <= stored_until else 0, is_unreadable=is_unreadable)
 
 
-def _intact_entries(remains: SalvagedSegment, wanted: range) -> tuple[list[LogEntry], int]:
+def _intact_entries(salvaged: SalvagedSegment, wanted: range) -> tuple[list[LogEntry], int]:
     entries = list[LogEntry]()
     room = PART_BYTES
-    for entry in filter(None, map(remains.entries.get, wanted)):
+    for entry in filter(None, map(salvaged.entries.get, wanted)):
         if (room := room - entry.size) < 0 and entries:
             return entries, entry.index
         entries.append(entry)
@@ -246,7 +246,7 @@ def _committed_on_disk(replica: Replica) -> LogIndex:
 
 def _matches_local_log(
     replica: Replica,
-    remains: SalvagedSegment,
+    salvaged: SalvagedSegment,
     search: Search,
     committed_at_source: int,
     copy: LogEntry,
@@ -257,13 +257,13 @@ def _matches_local_log(
     The terms of a file from before cluster version 16 may be lost with it. But each lies between `lowest_term` and the
     replica's own, which may leave no choice. And only one entry is ever committed at an index.
     """
-    if term := _known_term(replica, remains, copy.index):
+    if term := _known_term(replica, salvaged, copy.index):
         return term == copy.term
     return lowest_term == copy.term == replica.newest_term or copy.index <= min(committed_at_source, search.committed)
 
 
-def _known_term(replica: Replica, remains: SalvagedSegment, index: LogIndex) -> Term | None:
-    return remains.segment.term_at(index) or _term_in_memory(replica, index)
+def _known_term(replica: Replica, salvaged: SalvagedSegment, index: LogIndex) -> Term | None:
+    return salvaged.segment.term_at(index) or _term_in_memory(replica, index)
 
 
 def _term_in_memory(replica: Replica, index: LogIndex) -> Term | None:

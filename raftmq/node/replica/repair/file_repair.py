@@ -98,33 +98,33 @@ class FileRepair:
 
     async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
         replica = self._damage.holder(file)
-        remains = None
+        salvaged = None
         if replica is not None:
-            remains = await self._run_on_reader_thread(
+            salvaged = await self._run_on_reader_thread(
                 file, partial(self._rewriter.salvage_file, file.generation, file.number)
             )
-        if replica is None or remains is None or remains.is_intact:
+        if replica is None or salvaged is None or salvaged.is_intact:
             self._damage.remove(file)
             return 0
         if not file.failures:
             _log.error("stored records are damaged", group=file.group, error=file.reason)
         machine = await self._state_machine_of(file, replica)
-        lacked = _count_missing_records(remains)
-        remains.add_copies(offered, is_ours=lambda _: False)  # A backup may be of another log with the same terms.
-        restored = lacked - _count_missing_records(remains)
-        search = await self._copy_exchange.fetch_missing_entries(replica, remains, machine.applied_index)
+        lacked = _count_missing_records(salvaged)
+        salvaged.add_copies(offered, is_ours=lambda _: False)  # A backup may be of another log with the same terms.
+        restored = lacked - _count_missing_records(salvaged)
+        search = await self._copy_exchange.fetch_missing_entries(replica, salvaged, machine.applied_index)
         self.fetched_bytes += search.fetched_bytes
-        if remains.entries:  # The file is split first, and each missing run gets its own attempt.
-            if await self._replace(file, remains):
-                _log.info("damaged records were repaired", group=file.group, first=remains.segment.first_index)
+        if salvaged.entries:  # The file is split first, and each missing run gets its own attempt.
+            if await self._replace(file, salvaged):
+                _log.info("damaged records were repaired", group=file.group, first=salvaged.segment.first_index)
             return restored
-        given_up = await self._handle_file_without_copies(file, replica, machine, remains, search, give_up)
-        if remains.entries:
-            await self._replace(file, remains)
+        given_up = await self._handle_file_without_copies(file, replica, machine, salvaged, search, give_up)
+        if salvaged.entries:
+            await self._replace(file, salvaged)
             if given_up:
                 _log.warning("lost records were given up", group=file.group, first=given_up.start, last=given_up[-1])
             else:
-                _log.warning("lost entries were replaced", group=file.group, first=remains.segment.first_index)
+                _log.warning("lost entries were replaced", group=file.group, first=salvaged.segment.first_index)
         return len(given_up)
 
     async def _handle_file_without_copies(
@@ -132,24 +132,24 @@ class FileRepair:
         file: DamagedFile,
         replica: Replica,
         machine: StateMachine,
-        remains: SalvagedSegment,
+        salvaged: SalvagedSegment,
         search: Search,
         give_up: range,
     ) -> range:
         """Carry out the decision about a file of which no entry was found. Return the offsets that are given up."""
-        assert not remains.entries
-        run = _missing_run(remains, machine, search)
-        held = remains.offsets(run.indexes)
+        assert not salvaged.entries
+        run = _missing_run(salvaged, machine, search)
+        held = salvaged.offsets(run.indexes)
         version = machine.image.cluster_version if isinstance(machine, MetadataMachine) else self._cluster_version()
         has_placeholders = version >= PLACEHOLDERS
         applied = LogAnchor(offset=machine.next_offset, log_tick=machine.log_tick, wall_ms=machine.wall_ms)
         term_at = partial(placeholder_term, replica, search, run.indexes)
-        placeholders = partial(remains.placeholders, run.indexes, applied, term_at)
-        is_next = remains.before is not None  # Otherwise the file before it goes first.
+        placeholders = partial(salvaged.placeholders, run.indexes, applied, term_at)
+        is_next = salvaged.before is not None  # Otherwise the file before it goes first.
         if replacement_reason(run, give_up) and has_placeholders and is_next:
             await self._persist_replica_state(replica)
-            remains.entries.update((entry.index, entry) for entry in placeholders())
-            assert not remains.missing_runs()
+            salvaged.entries.update((entry.index, entry) for entry in placeholders())
+            assert not salvaged.missing_runs()
             return run.readable
         _note_failure(file, run, search)
         if not run.is_applied and not replica.status.is_halted and self._damage.holder(file) is replica:
@@ -177,11 +177,11 @@ class FileRepair:
             self._replicas.write(take_state_ops(replica.machine, replica.generation))
         await wait_until_durable(self._replicas)
 
-    async def _replace(self, file: DamagedFile, remains: SalvagedSegment) -> bool:
-        """Write what `remains` has in the place of `file`, and return whether nothing is missing any more."""
+    async def _replace(self, file: DamagedFile, salvaged: SalvagedSegment) -> bool:
+        """Write what `salvaged` has in the place of `file`, and return whether nothing is missing any more."""
         if self._replicas.heartbeats.disk is DiskSpaceLevel.FULL:
             raise NotReady("the disk is too full")
-        kept = await self._run_on_reader_thread(file, partial(_replace_file, self._rewriter, remains))
+        kept = await self._run_on_reader_thread(file, partial(_replace_file, self._rewriter, salvaged))
         if isinstance(kept, NotReady):
             raise kept
         self._damage.remove(file)
@@ -211,9 +211,9 @@ async def reopen_when_durable(replicas: ReplicaManager, replica: Replica) -> Non
         replicas.reopen(replica.row)
 
 
-def _replace_file(rewriter: Rewriter, remains: SalvagedSegment) -> list[Segment] | NotReady:
+def _replace_file(rewriter: Rewriter, salvaged: SalvagedSegment) -> list[Segment] | NotReady:
     """Return the segments that are still missing, or why the file was not replaced."""
-    steps = rewriter.replace(remains)
+    steps = rewriter.replace(salvaged)
     try:
         while True:
             next(steps)
@@ -236,13 +236,13 @@ def _merge_placeholder_offsets(placeholders: list[LogEntry], offsets: range) -> 
     ]
 
 
-def _count_missing_records(remains: SalvagedSegment) -> int:
-    return sum(len(remains.offsets(run)) for run in remains.missing_runs())
+def _count_missing_records(salvaged: SalvagedSegment) -> int:
+    return sum(len(salvaged.offsets(run)) for run in salvaged.missing_runs())
 
 
-def _missing_run(remains: SalvagedSegment, machine: StateMachine, search: Search) -> MissingRun:
-    (indexes,) = remains.missing_runs()
-    held = remains.offsets(indexes)
+def _missing_run(salvaged: SalvagedSegment, machine: StateMachine, search: Search) -> MissingRun:
+    (indexes,) = salvaged.missing_runs()
+    held = salvaged.offsets(indexes)
     return MissingRun(
         indexes,
         readable=range(max(held.start, machine.log_start_offset, search.log_start), held.stop),

@@ -59,33 +59,33 @@ class Rewriter:
         after = self._try_read_header(generation, segment.next_index)
         return salvage(generation, segment, self._read(name, segment.length), anchor, after)
 
-    def replace(self, remains: SalvagedSegment) -> Generator[FileStep, None, list[Segment] | None]:
-        """Replace the file with the entries of `remains`, and return the segments of those that are still missing.
+    def replace(self, salvaged: SalvagedSegment) -> Generator[FileStep, None, list[Segment] | None]:
+        """Replace the file with the entries of `salvaged`, and return the segments of those that are still missing.
 
         Return None if the file was extended, truncated or removed since it was examined. Placeholders replace entries
         only if the file still reads as it did then, because the fault may have passed. Only one replacement may run at
         a time. Raises ReplacementUnreadable, and then keeps the old file.
         """
         store = self._store
-        generation = remains.generation
+        generation = salvaged.generation
         with store.write_lock:
             store.pending.is_rewriting = True
         try:
             whole = list[Segment]()
             kept = list[Segment]()
-            for is_whole, run in remains.runs():
+            for is_whole, run in salvaged.runs():
                 if is_whole:
-                    entries = [remains.entries[index] for index in run]
+                    entries = [salvaged.entries[index] for index in run]
                     segment = yield from Appender(store).append(generation, None, entries)
                     whole.append(segment._replace(is_sealed=True))
                     self._expect_readable(generation, whole[-1])
                 else:
-                    kept.append(self._segment_for_missing_run(remains, run, is_first=not kept))
-            if _adds_placeholders(remains) and self._reads_differently(remains):
+                    kept.append(self._segment_for_missing_run(salvaged, run, is_first=not kept))
+            if _adds_placeholders(salvaged) and self._reads_differently(salvaged):
                 return None
             return (
                 kept
-                if self._replace_in_catalog(remains, tuple(sorted(whole + kept, key=attrgetter("first_index"))))
+                if self._replace_in_catalog(salvaged, tuple(sorted(whole + kept, key=attrgetter("first_index"))))
                 else None
             )
         finally:
@@ -98,23 +98,23 @@ class Rewriter:
         if self._read(name, segment.length).get(0, segment.length) is None:
             raise ReplacementUnreadable(name)
 
-    def _reads_differently(self, remains: SalvagedSegment) -> bool:
-        name = file_name(remains.generation, remains.segment.number)
-        return self._read(name, remains.segment.length).runs != remains.content.runs
+    def _reads_differently(self, salvaged: SalvagedSegment) -> bool:
+        name = file_name(salvaged.generation, salvaged.segment.number)
+        return self._read(name, salvaged.segment.length).runs != salvaged.content.runs
 
-    def _segment_for_missing_run(self, remains: SalvagedSegment, missing: range, *, is_first: bool) -> Segment:
+    def _segment_for_missing_run(self, salvaged: SalvagedSegment, missing: range, *, is_first: bool) -> Segment:
         """Return the segment that lists the damaged file for a run of missing entries."""
-        old = remains.segment
-        offsets = remains.offsets(missing)
-        after = remains.entries.get(missing.stop)
+        old = salvaged.segment
+        offsets = salvaged.offsets(missing)
+        after = salvaged.entries.get(missing.stop)
         number = old.number if is_first else next(self._store.file_numbers)
         if not is_first:
-            name = file_name(remains.generation, old.number)
+            name = file_name(salvaged.generation, old.number)
             try:
-                self._store.files.link(name, file_name(remains.generation, number))
+                self._store.files.link(name, file_name(salvaged.generation, number))
                 self._store.files.sync_names()
             except OSError as error:
-                if not isinstance(error, FileNotFoundError) or remains.content.length:
+                if not isinstance(error, FileNotFoundError) or salvaged.content.length:
                     raise storage_error(f"the segment file {name} cannot be linked", error) from error
         return old._replace(
             number=number,
@@ -127,10 +127,10 @@ class Rewriter:
             last_chain=old.last_chain if after is None else CHAIN_LOST,
         )
 
-    def _replace_in_catalog(self, remains: SalvagedSegment, pieces: tuple[Segment, ...]) -> bool:
+    def _replace_in_catalog(self, salvaged: SalvagedSegment, pieces: tuple[Segment, ...]) -> bool:
         store = self._store
-        generation = remains.generation
-        old = remains.segment
+        generation = salvaged.generation
+        old = salvaged.segment
         with store.write_lock, store.catalog.lock:
             segments = store.catalog.get(generation)
             at = next((at for at, segment in enumerate(segments) if segment.number == old.number), None)
@@ -160,5 +160,5 @@ class Rewriter:
             return PartialBytes((), length, had_errors=True)
 
 
-def _adds_placeholders(remains: SalvagedSegment) -> bool:
-    return any(entry.is_placeholder and entry.row not in remains.content for entry in remains.entries.values())
+def _adds_placeholders(salvaged: SalvagedSegment) -> bool:
+    return any(entry.is_placeholder and entry.row not in salvaged.content for entry in salvaged.entries.values())

@@ -185,13 +185,13 @@ def salvage(
     generation: Generation, segment: Segment, content: PartialBytes, before: LogAnchor | None, after: LogEntry | None
 ) -> SalvagedSegment:
     """Return what `content`, the bytes of a file, still holds of `segment`. Any bytes are accepted."""
-    remains = SalvagedSegment(generation, segment, content, before, after)
+    salvaged = SalvagedSegment(generation, segment, content, before, after)
     if (blocks := _read_index(content, segment)) is None:
-        _salvage_without_index(remains)
+        _salvage_without_index(salvaged)
     else:
-        _salvage_with_index(remains, blocks)
-    remains.is_intact &= not content.had_errors
-    return remains
+        _salvage_with_index(salvaged, blocks)
+    salvaged.is_intact &= not content.had_errors
+    return salvaged
 
 
 def _read_index(content: PartialBytes, segment: Segment) -> list[Block] | None:
@@ -201,9 +201,9 @@ def _read_index(content: PartialBytes, segment: Segment) -> list[Block] | None:
     return None
 
 
-def _salvage_with_index(remains: SalvagedSegment, blocks: Sequence[Block]) -> None:
-    segment = remains.segment
-    content = remains.content
+def _salvage_with_index(salvaged: SalvagedSegment, blocks: Sequence[Block]) -> None:
+    segment = salvaged.segment
+    content = salvaged.content
     unproved = list[int]()
     first = 0
     is_intact = True
@@ -216,20 +216,20 @@ def _salvage_with_index(remains: SalvagedSegment, blocks: Sequence[Block]) -> No
                 rows = [row for row in rows if first <= row[1].index < block.next_index]
                 is_intact = False
                 unproved += [header.index for _, header in rows]
-            _salvage_block(remains, block, rows)
+            _salvage_block(salvaged, block, rows)
         first = block.next_index
-    if not all(remains._is_plausible(remains.headers[index]) for index in unproved if index in remains.headers):
-        remains._forget(unproved)  # A misdirected write has put the rows of another log here.
-    remains.is_intact = is_intact and len(remains.entries) == segment.next_index - segment.first_index
+    if not all(salvaged._is_plausible(salvaged.headers[index]) for index in unproved if index in salvaged.headers):
+        salvaged._forget(unproved)  # A misdirected write has put the rows of another log here.
+    salvaged.is_intact = is_intact and len(salvaged.entries) == segment.next_index - segment.first_index
 
 
-def _salvage_block(remains: SalvagedSegment, block: Block, rows: Sequence[tuple[int, LogEntry]]) -> None:
+def _salvage_block(salvaged: SalvagedSegment, block: Block, rows: Sequence[tuple[int, LogEntry]]) -> None:
     """Find the payloads of a block's intact `rows`.
 
     A damaged row may misstate its payload's length, so each payload is sought by counting from the block's start and
     from its end. Between two such rows both counts are wrong, and then each is tried with one flipped bit.
     """
-    content = remains.content
+    content = salvaged.content
     start = block.position + block.rows_bytes
     sizes = [_payload_bytes(header) for _, header in rows]
     row_ends = [block.position, *(position + len(header.row) for position, header in rows)]
@@ -248,7 +248,7 @@ def _salvage_block(remains: SalvagedSegment, block: Block, rows: Sequence[tuple[
         at += gap
         begins = (guess + shift for shift in shifts for guess in (at, at + error))
         last = start + block.payload_bytes - size
-        remains._keep_salvaged_entry(
+        salvaged._keep_salvaged_entry(
             header, (content.get(begin, begin + size) for begin in begins if start <= begin <= last)
         )
         at += size
@@ -264,11 +264,11 @@ def _claimed_payload_bytes(content: PartialBytes, at: int, end: int) -> int:
     return total
 
 
-def _salvage_without_index(remains: SalvagedSegment) -> None:
+def _salvage_without_index(salvaged: SalvagedSegment) -> None:
     """Follow the blocks from the start of the file, for as long as each row continues the hash chain of the one before.
     The result is kept only if that chain also joins an entry outside the file."""
-    content = remains.content
-    segment = remains.segment
+    content = salvaged.content
+    segment = salvaged.segment
     at = 0
     last = None
     while True:
@@ -280,13 +280,15 @@ def _salvage_without_index(remains: SalvagedSegment) -> None:
         if not block:
             break
         for header in block:
-            remains._keep_salvaged_entry(header, [content.get(at, at + _payload_bytes(header))])
+            salvaged._keep_salvaged_entry(header, [content.get(at, at + _payload_bytes(header))])
             at += _payload_bytes(header)
-    first = remains.headers.get(segment.first_index)
-    final = remains.headers.get(segment.next_index - 1)
-    is_joined = (first is not None and remains.before is not None) or (final is not None and remains.after is not None)
-    if not is_joined or not all(remains._is_plausible(header) for header in (first, final) if header is not None):
-        remains._forget(remains.headers)
+    first = salvaged.headers.get(segment.first_index)
+    final = salvaged.headers.get(segment.next_index - 1)
+    is_joined = (first is not None and salvaged.before is not None) or (
+        final is not None and salvaged.after is not None
+    )
+    if not is_joined or not all(salvaged._is_plausible(header) for header in (first, final) if header is not None):
+        salvaged._forget(salvaged.headers)
 
 
 def _intact_rows(content: PartialBytes, at: int, end: int) -> Iterator[tuple[int, LogEntry]]:

@@ -28,7 +28,7 @@ SLOW_S = 0.1
 class ReadKey(NamedTuple):
     group: GroupId
     offset: Offset
-    sight: Visibility
+    observation: Visibility
     is_in_log: bool
     """Whether the offset was known to exist. The result of a read that had to find out is stale once it does."""
 

@@ -356,7 +356,9 @@ class _Fetch:
         assert isinstance(topic, TopicRecord)
         by_log = uses_log_append_time(topic.settings.kafka_settings)
         name = f"{partition.topic}/{partition.index}"
-        cached = self._local_partitions.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
+        cached = (
+            self._local_partitions.fetch_cached(key.group, key.offset, room, key.observation) if key.is_in_log else None
+        )
         if cached is not None and not self._memory.fits(self.size + sum(len(row.payload) for row in cached.batches)):
             cached = None  # the read waits for memory
         if cached is not None:
@@ -539,7 +541,7 @@ async def _read_in_background(
         try:
             async with asyncio.timeout(READ_MAX_S):
                 fetched = await local.fetch(
-                    key.group, key.offset, max_bytes, 1, 0, key.sight, is_traffic=False, memory=memory
+                    key.group, key.offset, max_bytes, 1, 0, key.observation, is_traffic=False, memory=memory
                 )
         except TimeoutError:
             raise DeadlineExceeded("the records could not be read in time") from None

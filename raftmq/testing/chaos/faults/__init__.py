@@ -69,15 +69,15 @@ _WITHOUT_DISKS: dict[str, type[Fault[Any]]] = {
 }
 
 
-def fault_class(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
+def fault_class(plan: FaultPlan, capabilities: Capabilities) -> type[Fault[Any]]:
     """Return the class that implements a fault, or a fallback class if root access or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
         return crash_points.CrashAtRaftWriteFault
     if isinstance(plan, StrikeApplication) and plan.when is not None:
         return application.KillAtMomentFault
     instead: dict[str, type[Fault[Any]]] = {}
-    if means.why_no_proxies:
+    if capabilities.why_no_proxies:
         instead |= _WITHOUT_PROXIES
-    if means.why_no_disks:
+    if capabilities.why_no_disks:
         instead |= _WITHOUT_DISKS
     return instead.get(plan.fault, _CLASSES[plan.fault])

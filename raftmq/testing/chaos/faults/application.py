@@ -62,7 +62,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             self._expect_no_crash()
             raise NotAsPlanned(f"no process printed '{self.plan.after_output}' within {OUTPUT_SECONDS:g} s")
         if self.plan.manner == "cut":
-            topology = self.arena.topology
+            topology = self.run_context.topology
             await self._cut_client_links(
                 topology.with_all_protocol_proxies(link("clients", node) for node in topology.nodes)
             )
@@ -74,7 +74,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             self.proof.evidence["printed_by"] = {self._triggered.name: self._printer_pid}
         if len(running) < self.plan.count:
             raise NotAsPlanned(f"only {len(running)} of the required {self.plan.count} processes are running")
-        self.arena.rng.shuffle(running)
+        self.run_context.rng.shuffle(running)
         running.sort(key=lambda process: process is not self._triggered)
         await self._hit_processes(running[: self.plan.count])
 
@@ -102,8 +102,8 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
 
     @property
     def _application(self) -> Application:
-        assert self.arena.application is not None
-        return self.arena.application
+        assert self.run_context.application is not None
+        return self.run_context.application
 
     @property
     def _candidates(self) -> list[ApplicationProcess]:
@@ -121,17 +121,17 @@ class KillAtMomentFault(StrikeApplicationFault):
     The proof is the call that fired the trigger, with the process that owned its connection.
     """
 
-    means = "a trigger in the nodes"
+    injected_by = "a trigger in the nodes"
     _call: MessageEvent | None = None
 
     @classmethod
-    def split(cls, plan: StrikeApplication, arena: RunContext) -> Sequence[StrikeApplication]:
+    def split(cls, plan: StrikeApplication, run_context: RunContext) -> Sequence[StrikeApplication]:
         """Aim at each consumer and at each of its queues and groups in turn, as far as the plan leaves them open.
         Otherwise the busiest one would take every kill.
         """
         assert plan.when is not None
-        assert arena.application is not None
-        aims = arena.application.reached_trigger_targets(
+        assert run_context.application is not None
+        aims = run_context.application.reached_trigger_targets(
             Trigger(plan.when, plan.topic, [], group=plan.group), plan.process
         )
         return [plan.model_copy(update=aim._asdict()) for aim in aims] or [plan]
@@ -145,7 +145,7 @@ class KillAtMomentFault(StrikeApplicationFault):
         assert self.plan.when is not None
         application = self._application
         await application.trigger_lock.acquire()  # `heal` releases it
-        delay_s = 10 ** self.arena.rng.uniform(-3, -1) if self.plan.when == "received" else 0.0
+        delay_s = 10 ** self.run_context.rng.uniform(-3, -1) if self.plan.when == "received" else 0.0
         trigger = Trigger(self.plan.when, self.plan.topic, [], delay_s, self.plan.group)
         deadline = asyncio.get_running_loop().time() + application.wait_limit_s
         # Let one message pass. Otherwise each kill would hit the same redelivered message, until it is dead-lettered.

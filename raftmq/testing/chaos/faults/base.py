@@ -37,7 +37,7 @@ class Fault[PlanT: Timed](ABC):
 
     words: ClassVar[str]
     """The template of the title, with the fields `plan` and `where`."""
-    means: str = "signals"
+    injected_by: str = "signals"
     """The mechanism that injects the fault, for the report. It can differ between machines."""
     keeps_synced: ClassVar[bool] = False
     """Whether the preloaded library must track synced data from the start of the nodes."""
@@ -48,18 +48,18 @@ class Fault[PlanT: Timed](ABC):
     disruption: Disruption | None = None
     """Set by `inject` if the fault only removes nodes or links, so that the default limit on waits applies."""
 
-    def __init__(self, plan: PlanT, arena: RunContext) -> None:
+    def __init__(self, plan: PlanT, run_context: RunContext) -> None:
         self.plan = plan
-        self.arena = arena
+        self.run_context = run_context
         self.proof = ProofOfEffect()
 
     @classmethod
-    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: PlanT, capabilities: Capabilities) -> str:
         """Return why this machine cannot inject the fault, or an empty string. Called before the load starts."""
         return ""
 
     @classmethod
-    def split(cls, plan: PlanT, arena: RunContext) -> Sequence[PlanT]:
+    def split(cls, plan: PlanT, run_context: RunContext) -> Sequence[PlanT]:
         """Return the plans that make up one occurrence of the fault. They are injected one after the other."""
         return [plan]
 
@@ -76,7 +76,7 @@ class Fault[PlanT: Timed](ABC):
     async def wait_for_target(self) -> None:
         """Wait, for a limited time, until the fault's target is available. If it never is, `inject` fails."""
         if isinstance(self.plan, Targeted):
-            await self.arena.wait_for_role(self.plan)
+            await self.run_context.wait_for_role(self.plan)
 
     @abstractmethod
     async def inject(self) -> None:
@@ -93,24 +93,24 @@ class Fault[PlanT: Timed](ABC):
         A fault that waits for anything before it takes effect must call `confirm_role` when it does.
         """
         assert isinstance(self.plan, Targeted)
-        nodes, role = self.arena.choose(self.plan)
+        nodes, role = self.run_context.choose(self.plan)
         self.proof.role = role or self.proof.role  # a nested fault shares the proof of the outer fault
         return nodes
 
     def confirm_role(self) -> None:
         """Record the role of the chosen nodes again, at the moment when the fault takes effect."""
         if (role := self.proof.role) is not None:
-            role.seen = self.arena.roles.current_leadership(role.seen.partition)
+            role.seen = self.run_context.roles.current_leadership(role.seen.partition)
 
     def confirm_role_at_stop(self) -> None:
         """Update the evidence of the target nodes' role from their last log lines, after they were killed or paused."""
         if (role := self.proof.role) is not None:
-            role.seen = self.arena.roles.leadership_at_stop(role.seen, self.targets)
+            role.seen = self.run_context.roles.leadership_at_stop(role.seen, self.targets)
 
     async def kill_targets(self) -> None:
         """Kill the affected nodes, and record the Raft role that they had when they were killed."""
         self.confirm_role()
-        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+        await asyncio.gather(*(self.run_context.processes.kill(node) for node in self.targets))
         self.confirm_role_at_stop()
 
     def choose_running_targets(self) -> dict[NodeId, int]:
@@ -118,7 +118,7 @@ class Fault[PlanT: Timed](ABC):
 
         Raises NotAsPlanned if there are none.
         """
-        pids = {node: self.arena.processes.pid(node) for node in self.choose()}
+        pids = {node: self.run_context.processes.pid(node) for node in self.choose()}
         running = {node: pid for node, pid in pids.items() if pid is not None}
         if not running:
             raise NotAsPlanned(f"the target is not running: {format_nodes(pids)}")
@@ -128,22 +128,22 @@ class Fault[PlanT: Timed](ABC):
     async def restart_exited_targets(self) -> None:
         """Restart the affected nodes that are down, except those that are not expected to recover."""
         for node in self.targets:
-            if self.arena.processes.pid(node) is None and node not in self.arena.given_up:
-                await self.arena.processes.start(node)
+            if self.run_context.processes.pid(node) is None and node not in self.run_context.given_up:
+                await self.run_context.processes.start(node)
 
     async def wait_for_node_exit(self, node: NodeId) -> bool:
         """Wait for a node's process to exit on its own. Returns False if it still runs after STOPS_SECONDS."""
-        return await poll_until(lambda: self.arena.processes.pid(node) is None, STOPS_SECONDS)
+        return await poll_until(lambda: self.run_context.processes.pid(node) is None, STOPS_SECONDS)
 
 
 class PreloadFault[PlanT: Timed](Fault[PlanT]):
     """A fault that is injected by the C library which ``LD_PRELOAD`` loads into the nodes (see ``shim``)."""
 
-    means = "preloaded library"
+    injected_by = "preloaded library"
 
     @classmethod
-    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
-        return means.why_no_shims
+    def unavailable_reason(cls, plan: PlanT, capabilities: Capabilities) -> str:
+        return capabilities.why_no_shims
 
 
 class InNodeFault[PlanT: Timed](Fault[PlanT]):
@@ -151,25 +151,25 @@ class InNodeFault[PlanT: Timed](Fault[PlanT]):
     ``faulty_node``).
     """
 
-    means = "message layer in the nodes"
+    injected_by = "message layer in the nodes"
 
 
 class ProxyFault[PlanT: Timed](Fault[PlanT]):
     """A fault that toxiproxy-server injects."""
 
-    means = "toxiproxy"
+    injected_by = "toxiproxy"
 
     @classmethod
-    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
-        return means.why_no_proxies
+    def unavailable_reason(cls, plan: PlanT, capabilities: Capabilities) -> str:
+        return capabilities.why_no_proxies
 
 
 class MountFault[PlanT: Timed](Fault[PlanT]):
-    means = "dedicated file system for the node"
+    injected_by = "dedicated file system for the node"
 
     @classmethod
-    def unavailable_reason(cls, plan: PlanT, means: Capabilities) -> str:
-        return means.why_no_disks
+    def unavailable_reason(cls, plan: PlanT, capabilities: Capabilities) -> str:
+        return capabilities.why_no_disks
 
 
 async def poll_until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02) -> bool:

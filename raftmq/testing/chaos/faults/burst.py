@@ -53,7 +53,7 @@ class BurstFault(Fault[Burst]):
     """The proof is that the nodes acknowledged records of the burst, and that its topic grew by at least as many."""
 
     words = "a burst of {plan.in_flight:,} requests in flight"
-    means = "another tenant's clients"
+    injected_by = "another tenant's clients"
     _process: LoadProcess[dict[str, int]] | None = None
 
     async def wait_for_target(self) -> None:
@@ -63,8 +63,8 @@ class BurstFault(Fault[Burst]):
 
     async def _prepare(self) -> None:
         self._stored_before = await self._count_stored_records()
-        partitions = (await self.arena.admin.admin.describe_topic(BURST_TOPIC)).partitions[: self.plan.partitions]
-        ports = {entry.id: entry.client_port for entry in self.arena.topology.config.nodes}
+        partitions = (await self.run_context.admin.admin.describe_topic(BURST_TOPIC)).partitions[: self.plan.partitions]
+        ports = {entry.id: entry.client_port for entry in self.run_context.topology.config.nodes}
         # A node forwards the requests for a partition that it does not lead.
         queues = [
             Queue(BURST_TOPIC, partition.partition, Address(HOST, ports[partition.leader or partition.replicas[0]]))
@@ -95,5 +95,5 @@ class BurstFault(Fault[Burst]):
             self.proof.violation = f"{seen['acknowledged']:,} records were acknowledged, but {stored:,} were stored"
 
     async def _count_stored_records(self) -> int:
-        bounds = await self.arena.admin.list_offsets(BURST_TOPIC, timeout_ms=READ_TIMEOUT_MS)
+        bounds = await self.run_context.admin.list_offsets(BURST_TOPIC, timeout_ms=READ_TIMEOUT_MS)
         return sum(partition.high_watermark for partition in bounds)

@@ -45,17 +45,17 @@ class SlowConsumersFault(Fault[SlowConsumers]):
     """
 
     words = "{plan.consumers} consumers that do not read"
-    means = "subscriptions that are not read"
+    injected_by = "subscriptions that are not read"
     _channels: Sequence[grpc.aio.Channel] = ()
     _begun: Sequence[_OpenSubscription] = ()
 
     async def inject(self) -> None:
-        config = self.arena.topology.config
-        partitions = await self.arena.admin.list_offsets(TOPIC)
-        addresses = itertools.cycle(str(config.node(node).client_address) for node in self.arena.nodes)
+        config = self.run_context.topology.config
+        partitions = await self.run_context.admin.list_offsets(TOPIC)
+        addresses = itertools.cycle(str(config.node(node).client_address) for node in self.run_context.nodes)
         # Use a separate subchannel pool, or all consumers would share one connection.
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
-        tls = self.arena.topology.tls
+        tls = self.run_context.topology.tls
         self._channels = [open_channel(next(addresses), tls, options) for _ in range(self.plan.consumers)]
         chosen = itertools.cycle(bounds.partition for bounds in partitions)
         begun = await asyncio.gather(
@@ -68,7 +68,9 @@ class SlowConsumersFault(Fault[SlowConsumers]):
 
     async def heal(self) -> None:
         if self._channels:
-            ends = {bounds.partition: bounds.high_watermark for bounds in await self.arena.admin.list_offsets(TOPIC)}
+            ends = {
+                bounds.partition: bounds.high_watermark for bounds in await self.run_context.admin.list_offsets(TOPIC)
+            }
             behind = [ends[client.partition] - client.next_offset for client in self._begun]
             self.proof.evidence["records_not_taken_each"] = [min(behind, default=0), max(behind, default=0)]
             self.proof.evidence["ended_by_the_node"] = sum(client.call.done() for client in self._begun)
@@ -114,8 +116,8 @@ class ClientProcessFault[StrikeT: (StrikeWorkers, StrikeApplication)](Fault[Stri
     _toxics: tuple[Toxic, ...] = ()
 
     @classmethod
-    def unavailable_reason(cls, plan: StrikeT, means: Capabilities) -> str:
-        return means.why_no_proxies if plan.manner == "cut" else ""
+    def unavailable_reason(cls, plan: StrikeT, capabilities: Capabilities) -> str:
+        return capabilities.why_no_proxies if plan.manner == "cut" else ""
 
     @property
     def subject(self) -> str:
@@ -141,20 +143,20 @@ class ClientProcessFault[StrikeT: (StrikeWorkers, StrikeApplication)](Fault[Stri
             self.proof.fired = set(states.values()) == {"T"}
 
     async def _cut_client_links(self, names: Sequence[str]) -> None:
-        proxies = require_proxies(self.arena)
-        self.means = ProxyFault.means
-        port, before = await probe_until_answered(self.arena, names, pings=1)
+        proxies = require_proxies(self.run_context)
+        self.injected_by = ProxyFault.injected_by
+        port, before = await probe_until_answered(self.run_context, names, pings=1)
         self._toxics = with_new_owner(
             network.black_hole_toxics((name, way) for name in names for way in (network.UP, network.DOWN))
         )
         await proxies.add(self._toxics)
-        during = await proxy_probe.probe_port(port, required_silence_s(before), tls=self.arena.topology.tls)
+        during = await proxy_probe.probe_port(port, required_silence_s(before), tls=self.run_context.topology.tls)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and during.connected and during.answered_ms is None
 
     async def heal(self) -> None:
-        if self.arena.proxies is not None:
-            await self.arena.proxies.remove(self._toxics)
+        if self.run_context.proxies is not None:
+            await self.run_context.proxies.remove(self._toxics)
         for worker in self._struck:
             if self.plan.manner == "kill":
                 worker.revive()
@@ -164,10 +166,10 @@ class ClientProcessFault[StrikeT: (StrikeWorkers, StrikeApplication)](Fault[Stri
 
 class DisruptWorkersFault(ClientProcessFault[StrikeWorkers]):
     async def inject(self) -> None:
-        workers = self.arena.worker_processes
+        workers = self.run_context.worker_processes
         running = [worker for worker in workers.workers.values() if worker.pid is not None]
         if len(running) < self.plan.count:
             raise NotAsPlanned(f"too few workers are running for this fault: only {len(running)}")
-        await self._kill_or_pause(self.arena.rng.sample(running, self.plan.count))
+        await self._kill_or_pause(self.run_context.rng.sample(running, self.plan.count))
         if self.plan.manner == "cut":
             await self._cut_client_links([link for worker in self._struck for link in workers.links(worker.name)])

@@ -38,14 +38,14 @@ class DuplicateNodeIdFault(Fault[Twin]):
     """
 
     words = "start a duplicate of {where}"
-    means = "a second process"
+    injected_by = "a second process"
     _process: subprocess.Popen[bytes] | None = None
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        self._directory = self.arena.folder / f"twin-{node}"
+        self._directory = self.run_context.folder / f"twin-{node}"
         self._directory.mkdir(exist_ok=True)
-        config = self.arena.topology.config
+        config = self.run_context.topology.config
         nodes = tuple(
             entry.model_copy(update={"bind": TWIN_HOST, "data": self._directory.resolve() / "data"})
             if entry.id == node
@@ -56,7 +56,7 @@ class DuplicateNodeIdFault(Fault[Twin]):
         file.write_text(dump(config.model_copy(update={"nodes": nodes})))
         with (self._directory / "log").open("ab") as log:
             self._process = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; arguments are ours
-                [self.arena.python, "-m", "raftmq", "serve", "--node", str(node), "--config", str(file)],
+                [self.run_context.python, "-m", "raftmq", "serve", "--node", str(node), "--config", str(file)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -85,7 +85,7 @@ class LeaderStormFault(Fault[LeaderStorm]):
     """Transfers leadership repeatedly. The number of successful transfers confirms that the fault took effect."""
 
     words = "move leaders every {plan.every_ms} ms"
-    means = "operations"
+    injected_by = "operations"
     _task: asyncio.Task[None] | None = None
     _moved = 0
     _refused = 0
@@ -94,11 +94,11 @@ class LeaderStormFault(Fault[LeaderStorm]):
         self._task = asyncio.create_task(self._keep_transferring_leadership(), name="leader-storm")
 
     async def _keep_transferring_leadership(self) -> None:
-        partitions = len((await self.arena.admin.admin.describe_topic(TOPIC)).partitions)
+        partitions = len((await self.run_context.admin.admin.describe_topic(TOPIC)).partitions)
         while True:
             for partition in range(partitions):
                 try:
-                    await self.arena.admin.cluster.transfer_leader(TOPIC, partition, timeout_ms=2_000)
+                    await self.run_context.admin.cluster.transfer_leader(TOPIC, partition, timeout_ms=2_000)
                     self._moved += 1
                 except RaftmqError:
                     self._refused += 1
@@ -124,7 +124,7 @@ BACK_OFF_S = 0.5
 class MoveReplicasFault(Fault[MoveReplicas]):
     """Moves replicas one at a time to nodes that do not hold their partition, and waits for the last move to finish."""
 
-    means = "operations"
+    injected_by = "operations"
     _task: asyncio.Task[None] | None = None
     _resized = 0
 
@@ -139,7 +139,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
 
     async def _keep_moving_replicas(self) -> None:
         turn = 0
-        factor = self.arena.topology.config.replication_factor
+        factor = self.run_context.topology.config.replication_factor
         while not self._stopping.is_set():
             turn += 1
             await self._run_operation(self._start_replica_move(turn))
@@ -147,7 +147,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
                 await self._change_replication_factor(factor)
 
     async def _change_replication_factor(self, factor: int) -> None:
-        resize = partial(self.arena.admin.cluster.change_replication_factor, TOPIC)
+        resize = partial(self.run_context.admin.cluster.change_replication_factor, TOPIC)
         self._resized += await self._run_operation(resize(factor + 1))
         if self._ended.keys() & {ClusterTooOld.reason, Unimplemented.reason}:
             raise NotAsPlanned("the cluster's release cannot change a replication factor")
@@ -157,7 +157,7 @@ class MoveReplicasFault(Fault[MoveReplicas]):
     async def _run_operation(self, beginning: Awaitable[OperationDescription]) -> bool:
         """Start an operation, wait for its end, and return whether it succeeded."""
         try:
-            ended = await self.arena.admin.cluster.wait((await beginning).operation_id, timeout_ms=OPERATION_MS)
+            ended = await self.run_context.admin.cluster.wait((await beginning).operation_id, timeout_ms=OPERATION_MS)
         except RaftmqError as error:
             self._ended[error.reason] += 1
             await asyncio.sleep(BACK_OFF_S)
@@ -166,14 +166,16 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         return ended.state == "done"
 
     async def _start_replica_move(self, turn: int) -> OperationDescription:
-        partitions = (await self.arena.admin.admin.describe_topic(TOPIC)).partitions
+        partitions = (await self.run_context.admin.admin.describe_topic(TOPIC)).partitions
         moved = partitions[turn % len(partitions)]
-        free = [node for node in self.arena.nodes if node not in moved.replicas]
+        free = [node for node in self.run_context.nodes if node not in moved.replicas]
         if not free:
             raise NotAsPlanned("no replica can be moved, because every node already hosts the partition")
         # The leader's own replica is moved in turn too.
         leaves = moved.replicas[turn // len(partitions) % len(moved.replicas)]
-        return await self.arena.admin.cluster.move_replica(TOPIC, moved.partition, leaves, self.arena.rng.choice(free))
+        return await self.run_context.admin.cluster.move_replica(
+            TOPIC, moved.partition, leaves, self.run_context.rng.choice(free)
+        )
 
     async def heal(self) -> None:
         if self._task is None:
@@ -195,15 +197,17 @@ class DrainNodeFault(Fault[DrainNode]):
     """
 
     words = "drain {where}"
-    means = "operations"
+    injected_by = "operations"
     _drain: OperationDescription | None = None
 
     async def inject(self) -> None:
-        cluster = self.arena.admin.cluster
-        partitions = (await self.arena.admin.admin.describe_topic(TOPIC)).partitions
+        cluster = self.run_context.admin.cluster
+        partitions = (await self.run_context.admin.admin.describe_topic(TOPIC)).partitions
         holders = sorted({NodeId(node) for partition in partitions for node in partition.replicas})
         # An undrained node stays empty, so a random choice among all nodes could drain nothing.
-        (node,) = self.targets = (self.arena.rng.choice(holders),) if self.plan.target == "random" else self.choose()
+        (node,) = self.targets = (
+            (self.run_context.rng.choice(holders),) if self.plan.target == "random" else self.choose()
+        )
         had = [r.topic for r in await cluster.list_replicas(node) if r.topic]
         self.confirm_role()
         self._drain = await cluster.drain_node(node)
@@ -214,7 +218,7 @@ class DrainNodeFault(Fault[DrainNode]):
 
     async def heal(self) -> None:
         """A drain that has timed out is cancelled. It would otherwise finish later, and leave the node drained."""
-        cluster = self.arena.admin.cluster
+        cluster = self.run_context.admin.cluster
         evidence = self.proof.evidence
         if self._drain is not None and "drained" not in evidence:
             with suppress(PreconditionFailed):  # it has ended meanwhile
@@ -225,7 +229,7 @@ class DrainNodeFault(Fault[DrainNode]):
                 evidence["taken_back"] = await self._wait_for_operation(await cluster.add_node(node))
 
     async def _wait_for_operation(self, operation: OperationDescription) -> str:
-        ended = await self.arena.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
+        ended = await self.run_context.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
         return ended.state
 
 
@@ -246,10 +250,12 @@ class ForceSnapshotFault(Fault[Outlive]):
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        had = {r.partition: r.log_end_offset for r in await self.arena.admin.cluster.list_replicas(node, (TOPIC,))}
-        self._outage = _build_outage_fault(self.plan, node, self.arena)
+        had = {
+            r.partition: r.log_end_offset for r in await self.run_context.admin.cluster.list_replicas(node, (TOPIC,))
+        }
+        self._outage = _build_outage_fault(self.plan, node, self.run_context)
         self._outage.proof.role = self.proof.role
-        self.means = self._outage.means
+        self.injected_by = self._outage.injected_by
         await self._outage.inject()
         deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS
         while not _is_behind_log_start(had, await self._log_start_offsets()):
@@ -263,7 +269,9 @@ class ForceSnapshotFault(Fault[Outlive]):
 
     async def _log_start_offsets(self) -> dict[int, int]:
         try:
-            return {bounds.partition: bounds.log_start_offset for bounds in await self.arena.admin.list_offsets(TOPIC)}
+            return {
+                bounds.partition: bounds.log_start_offset for bounds in await self.run_context.admin.list_offsets(TOPIC)
+            }
         except RaftmqError:
             return {}
 
@@ -278,9 +286,9 @@ class ForceSnapshotFault(Fault[Outlive]):
         interrupted = 0
         while interrupted < self.plan.interrupt and await self._wait_for_log(BEGUN, begun):
             begun = self._count_in_log(BEGUN)
-            await self.arena.processes.kill(node)
+            await self.run_context.processes.kill(node)
             interrupted += 1
-            await self.arena.processes.start(node)
+            await self.run_context.processes.start(node)
         fetched = await self._wait_for_log(DONE, done)
         self.proof.evidence |= {"interrupted": interrupted, "snapshots_fetched": fetched}
         is_complete = "others_begin_at" in self.proof.evidence and interrupted == self.plan.interrupt
@@ -288,7 +296,7 @@ class ForceSnapshotFault(Fault[Outlive]):
 
     def _count_in_log(self, words: str) -> int:
         """Return how often `words` appears in the node's log since the run began."""
-        return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
+        return self.run_context.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
 
     async def _wait_for_log(self, words: str, before: int) -> int:
         """Wait until the node has logged `words` more than `before` times.
@@ -309,8 +317,8 @@ def _is_behind_log_start(had: Mapping[int, int], starts: Mapping[int, int]) -> b
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 
-def _build_outage_fault(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
+def _build_outage_fault(plan: Outlive, node: NodeId, run_context: RunContext) -> Fault[Cut] | Fault[Kill]:
     if plan.manner == "kill":
-        return KillFault(Kill(fault="kill", target=node, at=0), arena)
+        return KillFault(Kill(fault="kill", target=node, at=0), run_context)
     cut = Cut(fault="cut", shape="isolate", target=node, at=0)
-    return CutFault(cut, arena) if arena.proxies is not None else SilenceFault(cut, arena)
+    return CutFault(cut, run_context) if run_context.proxies is not None else SilenceFault(cut, run_context)

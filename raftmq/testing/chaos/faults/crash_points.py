@@ -30,7 +30,7 @@ class _CrashPointFault(Fault[Die]):
 
     def _choose_node_to_crash(self) -> NodeId:
         (node,) = self.choose()
-        if self.arena.processes.pid(node) is None:
+        if self.run_context.processes.pid(node) is None:
             raise NotAsPlanned(f"node {node} is not running")
         if self._is_armed(node):
             raise NotAsPlanned(f"another fault has already set a crash point on node {node}")
@@ -62,7 +62,7 @@ class CrashAtDiskIoFault(_CrashPointFault, PreloadFault[Die]):
 
     async def inject(self) -> None:
         node = self._choose_node_to_crash()
-        cells = self.arena.shims[node]
+        cells = self.run_context.shims[node]
         before = cells[shim.DIED]
         cells[self._crash_point_cell] = self.plan.count
         is_gone = await self.wait_for_node_exit(node)
@@ -71,10 +71,10 @@ class CrashAtDiskIoFault(_CrashPointFault, PreloadFault[Die]):
         self.proof.fired = is_gone and cells[shim.DIED] > before
 
     def _is_armed(self, node: NodeId) -> bool:
-        return self.arena.shims[node][self._crash_point_cell] != 0
+        return self.run_context.shims[node][self._crash_point_cell] != 0
 
     def _disarm(self, node: NodeId) -> None:
-        self.arena.shims[node][self._crash_point_cell] = 0
+        self.run_context.shims[node][self._crash_point_cell] = 0
 
 
 class CrashAtRaftWriteFault(_CrashPointFault, InNodeFault[Die]):
@@ -84,7 +84,7 @@ class CrashAtRaftWriteFault(_CrashPointFault, InNodeFault[Die]):
     role is lost: a leader truncates its log when it has been replaced.
     """
 
-    means = "storage layer in the nodes"
+    injected_by = "storage layer in the nodes"
 
     @property
     def title(self) -> str:
@@ -97,7 +97,7 @@ class CrashAtRaftWriteFault(_CrashPointFault, InNodeFault[Die]):
     async def inject(self) -> None:
         assert self.plan.write is not None
         node = self._choose_node_to_crash()
-        cells = self.arena.frames[node]
+        cells = self.run_context.frames[node]
         before = cells[FaultCounterCell.DIED]
         cells[self._crash_point_cell] = self.plan.count
         cells[Order.WRITE] = Write[_to_constant_name(self.plan.write)]
@@ -108,15 +108,15 @@ class CrashAtRaftWriteFault(_CrashPointFault, InNodeFault[Die]):
             "reached": cells[FaultCounterCell.DIED] - before,
             "group": cells[FaultCounterCell.DIED_GROUP],
             "process_gone": is_gone,
-            "status": self.arena.processes.exit_status(node),
+            "status": self.run_context.processes.exit_status(node),
         }
         self.proof.fired = is_gone
 
     def _is_armed(self, node: NodeId) -> bool:
-        return self.arena.frames[node][Order.WRITE] != 0
+        return self.run_context.frames[node][Order.WRITE] != 0
 
     def _disarm(self, node: NodeId) -> None:
-        cells = self.arena.frames[node]
+        cells = self.run_context.frames[node]
         cells[Order.WRITE] = cells[self._crash_point_cell] = 0
 
 

@@ -69,7 +69,7 @@ class DiskFullFault(MountFault[DiskFull]):
 
     @property
     def _ballast_file(self) -> Path:
-        return self.arena.data_directory(self.plan.target) / disk_mounts.BALLAST
+        return self.run_context.data_directory(self.plan.target) / disk_mounts.BALLAST
 
 
 def _fill_disk(path: Path) -> bool:
@@ -108,18 +108,18 @@ class PowerCutFault(MountFault[PowerCut]):
 
     async def inject(self) -> None:
         self.targets = self.choose()
-        directories = [self.arena.data_directory(node) for node in self.targets]
+        directories = [self.run_context.data_directory(node) for node in self.targets]
         await asyncio.to_thread(_write_markers, directories)
         self.confirm_role()
         for directory in directories:
             disk_mounts.cut_power(directory)
-        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+        await asyncio.gather(*(self.run_context.processes.kill(node) for node in self.targets))
 
     async def heal(self) -> None:
         lost = {}
         for node in self.targets:
-            await asyncio.to_thread(disk_mounts.restore_power, self.arena.data_directory(node))
-            lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.arena.data_directory(node))
+            await asyncio.to_thread(disk_mounts.restore_power, self.run_context.data_directory(node))
+            lost[str(node)] = await asyncio.to_thread(_surviving_markers, self.run_context.data_directory(node))
         self.proof.evidence["files_after"] = lost
         self.proof.fired = bool(lost) and all(markers == [SYNCED] for markers in lost.values())
         await self.restart_exited_targets()
@@ -153,7 +153,7 @@ class FileDamageFault(Fault[Damage]):
     The node may refuse to start, and the others must continue without it. The proof is that the file has changed.
     """
 
-    means = "damaged files"
+    injected_by = "damaged files"
 
     @property
     def title(self) -> str:
@@ -162,7 +162,7 @@ class FileDamageFault(Fault[Damage]):
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        directory = self.arena.data_directory(node)
+        directory = self.run_context.data_directory(node)
         await self.kill_targets()
         self.proof.evidence["node"] = node
         if self.plan.what == "wipe":
@@ -177,8 +177,8 @@ class FileDamageFault(Fault[Damage]):
         self.proof.fired = not path.exists() or path.read_bytes() != before
 
     async def heal(self) -> None:
-        processes = self.arena.processes
-        answering = self.arena.observer.answering
+        processes = self.run_context.processes
+        answering = self.run_context.observer.answering
         if not self.targets or processes.pid(self.targets[0]) is not None:
             return
         (node,) = self.targets
@@ -189,20 +189,20 @@ class FileDamageFault(Fault[Damage]):
         self.proof.evidence["said_of_its_disk"] = _last_line(processes.log_file(node), "disk")
         self.proof.evidence["said_last"] = _last_line(processes.log_file(node))
         if not came_back:
-            self.arena.given_up.add(node)
+            self.run_context.given_up.add(node)
 
 
 class BitRotFault(Fault[BitRot]):
     """Flips bits in the records of running or stopped nodes. The proof is that a file of each has changed."""
 
-    means = "damaged files"
+    injected_by = "damaged files"
     words = "bit rot on {where}"
 
     async def inject(self) -> None:
         self.targets = self.choose()
         flipped = {}
         for turn, node in enumerate(self.targets):
-            paths = sorted(self.arena.data_directory(node).rglob(_PATTERNS["segment"]))
+            paths = sorted(self.run_context.data_directory(node).rglob(_PATTERNS["segment"]))
             flipped[str(node)] = sum(
                 [await asyncio.to_thread(_damage_record, path, turn, len(self.targets)) for path in paths]
             )
@@ -233,7 +233,7 @@ RESTART_S = 0.1
 class FlipBitFault(Fault[FlipBit]):
     """Flips a bit in any file of running or stopped nodes. The proof is that a file of each has changed."""
 
-    means = "damaged files"
+    injected_by = "damaged files"
     words = "a flipped bit on {where}"
 
     async def inject(self) -> None:
@@ -241,7 +241,7 @@ class FlipBitFault(Fault[FlipBit]):
         flipped = {}
         for node in self.targets:
             flipped[str(node)] = await asyncio.to_thread(
-                _flip_bit_in_random_file, self.arena.data_directory(node), self.arena.rng
+                _flip_bit_in_random_file, self.run_context.data_directory(node), self.run_context.rng
             )
         self.proof.evidence["flipped"] = flipped
         self.proof.fired = all(flipped.values())
@@ -339,33 +339,35 @@ class UnsyncedLossFault(PreloadFault[PowerCut]):
     that cannot be rolled back. Other nodes may have had nothing to write once a majority was waiting for its syncs.
     """
 
-    means = "preloaded library: kill, then roll back unsynced writes"
+    injected_by = "preloaded library: kill, then roll back unsynced writes"
     keeps_synced = True
     words = "power cut of {where}"
 
     async def inject(self) -> None:
         for node in self.choose_running_targets():
-            self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
+            self.run_context.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
         await poll_until(lambda: any(map(self._has_unsynced_log, self.targets)), WRITES_SECONDS, every_s=0.01)
         await self.kill_targets()
 
     def _has_unsynced_log(self, node: NodeId) -> bool:
-        unsynced = self._sync_table(node).unsynced_bytes(self.arena.data_directory(node))
+        unsynced = self._sync_table(node).unsynced_bytes(self.run_context.data_directory(node))
         return any(path.suffix == ".log" for path in unsynced)
 
     async def heal(self) -> None:
         taken = {}
         for node in self.targets:
-            self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = 0
-            lost = await asyncio.to_thread(self._sync_table(node).roll_back_unsynced, self.arena.data_directory(node))
+            self.run_context.shims[node][shim.SLOW_LOG_SYNC_US] = 0
+            lost = await asyncio.to_thread(
+                self._sync_table(node).roll_back_unsynced, self.run_context.data_directory(node)
+            )
             logs = sum(count for path, count in lost.items() if path.suffix == ".log")
             taken[str(node)] = [logs, sum(lost.values()) - logs]
-        not_kept = sum(self.arena.shims[node][shim.NOT_KEPT] for node in self.targets)
+        not_kept = sum(self.run_context.shims[node][shim.NOT_KEPT] for node in self.targets)
         self.proof.evidence |= {"bytes_taken_back_of_logs_and_others": taken, "writes_that_cannot_be": not_kept}
         self.proof.fired = any(logs > 0 for logs, _ in taken.values()) and not_kept == 0
         await self.restart_exited_targets()
 
     def _sync_table(self, node: NodeId) -> SyncTable:
-        table = self.arena.shims[node].synced
+        table = self.run_context.shims[node].synced
         assert table is not None, "the engine enables sync tracking for faults that need it"
         return table

@@ -37,8 +37,8 @@ class SyncErrorFault(PreloadFault[SyncError]):
 
     async def inject(self) -> None:
         (node,) = self.choose()
-        cells = self.arena.shims[node]
-        if self.arena.processes.pid(node) is None:
+        cells = self.run_context.shims[node]
+        if self.run_context.processes.pid(node) is None:
             raise NotAsPlanned(f"node {node} is not running")
         self.targets = (node,)
         before = cells[shim.FAILED]
@@ -52,7 +52,7 @@ class SyncErrorFault(PreloadFault[SyncError]):
 
     async def heal(self) -> None:
         for node in self.targets:
-            self.arena.shims[node][shim.FAIL_SYNCS] = 0
+            self.run_context.shims[node][shim.FAIL_SYNCS] = 0
         await self.restart_exited_targets()
 
 
@@ -71,15 +71,15 @@ class _PreloadParameterFault[AdjustmentT: SlowSync | ClockJump | ClockRate](Prel
 
     async def inject(self) -> None:
         self.targets = self.choose()
-        self._before = {node: self.arena.shims[node][self.counter] for node in self.targets}
+        self._before = {node: self.run_context.shims[node][self.counter] for node in self.targets}
         for node in self.targets:
-            self.arena.shims[node][self.cell] = self.value
+            self.run_context.shims[node][self.cell] = self.value
 
     async def heal(self) -> None:
         used = {}
         for node in self.targets:
-            self.arena.shims[node][self.cell] = 0
-            used[str(node)] = self.arena.shims[node][self.counter] - self._before[node]
+            self.run_context.shims[node][self.cell] = 0
+            used[str(node)] = self.run_context.shims[node][self.counter] - self._before[node]
         self.proof.evidence[self.evidence] = used
         self.proof.fired = bool(used) and min(used.values()) > 0
 
@@ -126,12 +126,12 @@ class NoSpaceFault(PreloadFault[DiskFull]):
     words = "disk full on node {plan.target}"
 
     @classmethod
-    def unavailable_reason(cls, plan: DiskFull, means: Capabilities) -> str:
-        return means.why_no_disks if plan.leave_bytes else super().unavailable_reason(plan, means)
+    def unavailable_reason(cls, plan: DiskFull, capabilities: Capabilities) -> str:
+        return capabilities.why_no_disks if plan.leave_bytes else super().unavailable_reason(plan, capabilities)
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        cells = self.arena.shims[node]
+        cells = self.run_context.shims[node]
         before = cells[shim.REFUSED]
         cells[shim.NO_SPACE] = 1
         stopped = await self.wait_for_node_exit(node)
@@ -140,7 +140,7 @@ class NoSpaceFault(PreloadFault[DiskFull]):
 
     async def heal(self) -> None:
         for node in self.targets:
-            self.arena.shims[node][shim.NO_SPACE] = 0
+            self.run_context.shims[node][shim.NO_SPACE] = 0
         await self.restart_exited_targets()
 
 
@@ -159,15 +159,15 @@ ALL_READS = 2**62
 class _ReadFault[PlanT: Timed](PreloadFault[PlanT]):
     async def _restart_cold_as_leader(self, node: NodeId) -> None:
         """Restart the node with empty caches, and make it the leader of as many partitions as possible."""
-        processes = self.arena.processes
+        processes = self.run_context.processes
         await self.kill_targets()
         await processes.start(node)
         await processes.wait_ready([node], timeout=READY_SECONDS)
-        self.proof.evidence["partitions_led"] = await _transfer_leaderships_to(self.arena, node)
+        self.proof.evidence["partitions_led"] = await _transfer_leaderships_to(self.run_context, node)
 
     async def heal(self) -> None:
         for node in self.targets:
-            cells = self.arena.shims[node]
+            cells = self.run_context.shims[node]
             cells[shim.FAIL_READS] = cells[shim.SLOW_READ_US] = 0
         await self.restart_exited_targets()
 
@@ -177,8 +177,8 @@ class ReadErrorFault(_ReadFault[ReadError]):
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        cells = self.arena.shims[node]
-        processes = self.arena.processes
+        cells = self.run_context.shims[node]
+        processes = self.run_context.processes
         before = self._failed_before = cells[shim.READS_FAILED]
         if self.plan.when == "run":
             cells[shim.FAIL_READS] = ALL_READS
@@ -190,14 +190,17 @@ class ReadErrorFault(_ReadFault[ReadError]):
             await poll_until(
                 lambda: (
                     processes.pid(node) is None
-                    or (cells[shim.READS_FAILED] >= before + self.plan.count and self.arena.observer.answering[node])
+                    or (
+                        cells[shim.READS_FAILED] >= before + self.plan.count
+                        and self.run_context.observer.answering[node]
+                    )
                 ),
                 STARTS_SECONDS,
             )
         else:
             await self._restart_cold_as_leader(node)
             cells[shim.FAIL_READS] = self.plan.count
-            self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.arena)
+            self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.run_context)
         self._record_failed_reads(node)
 
     async def heal(self) -> None:
@@ -207,8 +210,8 @@ class ReadErrorFault(_ReadFault[ReadError]):
         await super().heal()
 
     def _record_failed_reads(self, node: NodeId) -> None:
-        failed = self.arena.shims[node][shim.READS_FAILED] - self._failed_before
-        self.proof.evidence |= {"reads_failed": failed, "node_runs": self.arena.processes.pid(node) is not None}
+        failed = self.run_context.shims[node][shim.READS_FAILED] - self._failed_before
+        self.proof.evidence |= {"reads_failed": failed, "node_runs": self.run_context.processes.pid(node) is not None}
         self.proof.fired = failed > 0
 
 
@@ -217,21 +220,21 @@ class SlowReadFault(_ReadFault[SlowRead]):
 
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
-        cells = self.arena.shims[node]
+        cells = self.run_context.shims[node]
         await self._restart_cold_as_leader(node)
         before = cells[shim.READS_SLOWED]
         cells[shim.SLOW_READ_US] = self.plan.delay_ms * 1000
-        self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.arena)
+        self.proof.evidence["readers_were_told"] = await _read_workload_topic(self.run_context)
         self.proof.evidence["reads_slowed"] = cells[shim.READS_SLOWED] - before
         self.proof.fired = cells[shim.READS_SLOWED] > before
 
 
-async def _transfer_leaderships_to(arena: RunContext, node: NodeId) -> int:
+async def _transfer_leaderships_to(run_context: RunContext, node: NodeId) -> int:
     """Transfer the workload's partitions to a node, and return how many it leads, which is at least one."""
     deadline = asyncio.get_running_loop().time() + LEADS_SECONDS
-    partitions = [partition.partition for partition in (await arena.admin.admin.describe_topic(TOPIC)).partitions]
+    partitions = [partition.partition for partition in (await run_context.admin.admin.describe_topic(TOPIC)).partitions]
     while True:
-        led = [partition for partition in partitions if arena.observer.leader(TOPIC, partition) == node]
+        led = [partition for partition in partitions if run_context.observer.leader(TOPIC, partition) == node]
         late = asyncio.get_running_loop().time() > deadline
         if led and (late or len(led) == len(partitions)):
             return len(led)
@@ -241,15 +244,15 @@ async def _transfer_leaderships_to(arena: RunContext, node: NodeId) -> int:
             )
         for partition in partitions:
             with suppress(RaftmqError):  # the node is not in sync yet, or is already the leader
-                await arena.admin.cluster.transfer_leader(TOPIC, partition, node, timeout_ms=2_000)
+                await run_context.admin.cluster.transfer_leader(TOPIC, partition, node, timeout_ms=2_000)
         await asyncio.sleep(0.5)
 
 
-async def _read_workload_topic(arena: RunContext) -> str:
+async def _read_workload_topic(run_context: RunContext) -> str:
     """Read the whole workload topic once. Returns the number of records as text, or the error that ended the read."""
     try:
-        bounds = await arena.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)
-        async with arena.admin.consumer(
+        bounds = await run_context.admin.list_offsets(TOPIC, timeout_ms=READ_TIMEOUT_MS)
+        async with run_context.admin.consumer(
             TOPIC,
             start="earliest",
             until={b.partition: b.high_watermark for b in bounds},

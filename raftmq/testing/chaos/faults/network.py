@@ -153,32 +153,32 @@ def with_new_owner(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
     return tuple(toxic._replace(owner=owner) for toxic in toxics)
 
 
-def _extend_to_all_protocols(arena: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
+def _extend_to_all_protocols(run_context: RunContext, toxics: Iterable[Toxic]) -> list[Toxic]:
     """Return `toxics`, and copy those on gRPC client links to the same node's Kafka, AMQP and SQS proxies."""
     return [
         toxic._replace(proxy=name)
         for toxic in toxics
-        for name in arena.topology.with_all_protocol_proxies([toxic.proxy])
+        for name in run_context.topology.with_all_protocol_proxies([toxic.proxy])
     ]
 
 
-def require_proxies(arena: RunContext) -> Proxies:
-    if arena.proxies is None:
+def require_proxies(run_context: RunContext) -> Proxies:
+    if run_context.proxies is None:
         raise NotAsPlanned("this fault needs Toxiproxy, but the run has no proxies")
-    return arena.proxies
+    return run_context.proxies
 
 
 async def probe_until_answered(
-    arena: RunContext, names: Iterable[str], *, pings: int
+    run_context: RunContext, names: Iterable[str], *, pings: int
 ) -> tuple[int, proxy_probe.ProbeObservation]:
     """Probe the named proxies until a node responds through one. Return the port and the result of the last probe."""
     port = 0
     seen = proxy_probe.ProbeObservation()
     grpc_links = [name for name in dict.fromkeys(names) if name.partition("-")[0] not in PROTOCOLS]
     for name in grpc_links:
-        port = require_proxies(arena).listen[name]
+        port = require_proxies(run_context).listen[name]
         seconds = max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
-        seen = await proxy_probe.probe_port(port, seconds, pings=pings, tls=arena.topology.tls)
+        seen = await proxy_probe.probe_port(port, seconds, pings=pings, tls=run_context.topology.tls)
         if seen.answered_ms is not None:
             break
     return port, seen
@@ -192,8 +192,8 @@ def required_silence_s(before: proxy_probe.ProbeObservation) -> float:
 def choose_target_and_peers(fault: Fault[Cut] | Fault[Packets]) -> tuple[NodeId, list[NodeId]]:
     """Choose the node to disconnect, and return it together with the other nodes in random order."""
     (target,) = fault.targets = fault.choose()
-    peers = [node for node in fault.arena.nodes if node != target]
-    fault.arena.rng.shuffle(peers)
+    peers = [node for node in fault.run_context.nodes if node != target]
+    fault.run_context.rng.shuffle(peers)
     return target, peers
 
 
@@ -207,23 +207,25 @@ class CutFault(ProxyFault[Cut]):
         return title(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies = require_proxies(self.arena)
-        tls = self.arena.topology.tls
+        proxies = require_proxies(self.run_context)
+        tls = self.run_context.topology.tls
         self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
         target, peers = choose_target_and_peers(self)
         self.disruption = derive_disruption(silenced_links(self.plan, target, peers))
         ways = [
             (proxy, stream)
             for name, stream in blocked_proxy_directions(self.plan, target, peers)
-            for proxy in self.arena.topology.with_all_protocol_proxies([name])
+            for proxy in self.run_context.topology.with_all_protocol_proxies([name])
         ]
         self.proof.evidence["links"] = [f"{proxy} {stream}" for proxy, stream in ways]
-        port, before = await probe_until_answered(self.arena, [proxy for proxy, _ in ways], pings=1)
+        port, before = await probe_until_answered(self.run_context, [proxy for proxy, _ in ways], pings=1)
         if self.plan.manner == "refuse":
             self._disabled = tuple(sorted({proxy for proxy, _ in ways}))
             await proxies.enable(self._disabled, False)
         else:
-            self._toxics = with_new_owner(_extend_to_all_protocols(self.arena, cut_toxics(self.plan, target, peers)))
+            self._toxics = with_new_owner(
+                _extend_to_all_protocols(self.run_context, cut_toxics(self.plan, target, peers))
+            )
             await proxies.add(self._toxics)
         self.confirm_role()
         during = await proxy_probe.probe_port(port, required_silence_s(before), tls=tls)
@@ -236,10 +238,10 @@ class CutFault(ProxyFault[Cut]):
         self.proof.fired = before.answered_ms is not None and met
 
     async def heal(self) -> None:
-        if self.arena.proxies is None:
+        if self.run_context.proxies is None:
             return
-        await self.arena.proxies.remove(self._toxics)
-        await self.arena.proxies.enable(self._disabled, True)
+        await self.run_context.proxies.remove(self._toxics)
+        await self.run_context.proxies.enable(self._disabled, True)
         if self._held is not None:
             later = await self._held
             self.proof.evidence["delivered"] = asdict(later)
@@ -254,17 +256,19 @@ class DegradeLinkFault(ProxyFault[Disturb]):
         return disturbance(self.plan, self.where)
 
     async def inject(self) -> None:
-        proxies = require_proxies(self.arena)
-        tls = self.arena.topology.tls
+        proxies = require_proxies(self.run_context)
+        tls = self.run_context.topology.tls
         (target,) = self.targets = self.choose()
         self._toxics = with_new_owner(
-            _extend_to_all_protocols(self.arena, disturbance_toxics(self.plan, target, self.arena.nodes))
+            _extend_to_all_protocols(self.run_context, disturbance_toxics(self.plan, target, self.run_context.nodes))
         )
         if self.plan.toxic == "slow_close":
             await self._probe_slow_close(proxies)
             return
         pings = 1 if self.plan.toxic == "latency" else PINGS
-        port, before = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
+        port, before = await probe_until_answered(
+            self.run_context, [toxic.proxy for toxic in self._toxics], pings=pings
+        )
         if before.done_ms and self.plan.toxic in ("latency", "bandwidth"):  # one slow probe must not hide the effect
             again = await proxy_probe.probe_port(port, before.done_ms / 1000, pings=pings, tls=tls)
             before = again if again.pongs == pings else before
@@ -277,8 +281,8 @@ class DegradeLinkFault(ProxyFault[Disturb]):
 
     async def _probe_slow_close(self, proxies: Proxies) -> None:
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
-        tls = self.arena.topology.tls
-        port, seen = await probe_until_answered(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
+        tls = self.run_context.topology.tls
+        port, seen = await probe_until_answered(self.run_context, [toxic.proxy for toxic in self._toxics], pings=1)
         before = await proxy_probe.measure_close_delay_ms(port, required_silence_s(seen), tls=tls)
         await proxies.add(self._toxics)
         self.confirm_role()
@@ -322,5 +326,5 @@ class DegradeLinkFault(ProxyFault[Disturb]):
                 raise NotAsPlanned(f"the effect of the toxic '{other}' cannot be measured")
 
     async def heal(self) -> None:
-        if self.arena.proxies is not None:
-            await self.arena.proxies.remove(self._toxics)
+        if self.run_context.proxies is not None:
+            await self.run_context.proxies.remove(self._toxics)

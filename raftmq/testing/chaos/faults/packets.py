@@ -49,13 +49,13 @@ def select_directions(plan: Packets, target: int, peers: Sequence[int]) -> list[
 
 
 class PacketsFault(Fault[Packets]):
-    means = "nftables"
+    injected_by = "nftables"
     is_punctual = True
     _table = ""
 
     @classmethod
-    def unavailable_reason(cls, plan: Packets, means: Capabilities) -> str:
-        return means.why_no_packets
+    def unavailable_reason(cls, plan: Packets, capabilities: Capabilities) -> str:
+        return capabilities.why_no_packets
 
     @property
     def title(self) -> str:
@@ -72,7 +72,7 @@ class PacketsFault(Fault[Packets]):
             await self._probe_after_idling(flows[0][0])
         elif self.plan.manner != "loss" and self.plan.shape != "clients":
             names = {name for name, _ in directions}
-            links: list[Link] = [dial for dial in permutations(self.arena.nodes, 2) if link(*dial) in names]
+            links: list[Link] = [dial for dial in permutations(self.run_context.nodes, 2) if link(*dial) in names]
             self.disruption = Disruption(nodes=[], links=links)
 
     async def heal(self) -> None:
@@ -86,7 +86,7 @@ class PacketsFault(Fault[Packets]):
         self.proof.fired = packets["dropped"] > 0
 
     def _find_flows(self, directions: Sequence[Direction]) -> list[Flow]:
-        topology = self.arena.topology
+        topology = self.run_context.topology
         if self.plan.shape == "clients":
             ports = topology.dialed_ports(self.targets[0]).values()
             return [(port, stream) for port in ports if port for stream in (UP, DOWN)]

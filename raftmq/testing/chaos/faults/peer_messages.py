@@ -22,7 +22,7 @@ class _CountedMessageFault[PlanT: Timed](InNodeFault[PlanT]):
     """The affected pairs of sender and receiver."""
 
     def _count(self, count: FaultCounterCell) -> dict[NodeId, int]:
-        return {node: cells[count] for node, cells in self.arena.frames.items()}
+        return {node: cells[count] for node, cells in self.run_context.frames.items()}
 
     def _count_increases(self, count: FaultCounterCell, before: dict[NodeId, int]) -> dict[str, int]:
         return {str(node): now - before[node] for node, now in self._count(count).items()}
@@ -43,13 +43,13 @@ class MessagesFault(_CountedMessageFault[Messages]):
     async def inject(self) -> None:
         self._before = {count: self._count(count) for _, _, count in self._KINDS}
         for name, order, _ in self._KINDS:
-            for cells in self.arena.frames.values():
+            for cells in self.run_context.frames.values():
                 cells[order] = getattr(self.plan, name)
 
     async def heal(self) -> None:
-        fired = bool(self.arena.frames)
+        fired = bool(self.run_context.frames)
         for name, order, count in self._KINDS:
-            for cells in self.arena.frames.values():
+            for cells in self.run_context.frames.values():
                 cells[order] = 0
             if getattr(self.plan, name):
                 more = self.proof.evidence[count.name.lower()] = self._count_increases(count, self._before[count])
@@ -61,9 +61,9 @@ class SilenceFault(_CountedMessageFault[Cut]):
     """Cuts links without proxies. The connections stay open, and incoming peer messages are dropped or buffered."""
 
     @classmethod
-    def unavailable_reason(cls, plan: Cut, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Cut, capabilities: Capabilities) -> str:
         is_link = plan.shape == "clients" or plan.manner == "refuse"
-        return NOT_BY_MESSAGES.format(why_no_proxies=means.why_no_proxies) if is_link else ""
+        return NOT_BY_MESSAGES.format(why_no_proxies=capabilities.why_no_proxies) if is_link else ""
 
     @property
     def title(self) -> str:
@@ -90,17 +90,17 @@ class SilenceFault(_CountedMessageFault[Cut]):
     def _set_links_cut(self, marked: bool) -> None:
         order = Order.HOLD_FROM if self.plan.manner == "hold" else Order.DROP_FROM
         for speaker, listener in self._pairs:
-            self.arena.frames[NodeId(listener)].mark(order, [speaker], marked)
-            self.arena.frames[NodeId(speaker)].mark(Order.MUTE_TO, [listener], marked)
+            self.run_context.frames[NodeId(listener)].mark(order, [speaker], marked)
+            self.run_context.frames[NodeId(speaker)].mark(Order.MUTE_TO, [listener], marked)
 
 
 class MessageDelayFault(_CountedMessageFault[Disturb]):
     """Adds latency without proxies."""
 
     @classmethod
-    def unavailable_reason(cls, plan: Disturb, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Disturb, capabilities: Capabilities) -> str:
         is_link = plan.toxic != "latency" or plan.links == "clients"
-        return NOT_BY_MESSAGES.format(why_no_proxies=means.why_no_proxies) if is_link else ""
+        return NOT_BY_MESSAGES.format(why_no_proxies=capabilities.why_no_proxies) if is_link else ""
 
     @property
     def title(self) -> str:
@@ -112,14 +112,14 @@ class MessageDelayFault(_CountedMessageFault[Disturb]):
     async def inject(self) -> None:
         (target,) = self.choose()
         self._before = self._count(FaultCounterCell.DELAYED)
-        self._pairs = tuple(network.disturbed_links(self.plan, target, self.arena.nodes))
+        self._pairs = tuple(network.disturbed_links(self.plan, target, self.run_context.nodes))
         for speaker, listener in self._pairs:
-            cells = self.arena.frames[NodeId(listener)]
+            cells = self.run_context.frames[NodeId(listener)]
             cells[Order.DELAY_MS] = self.plan.attributes.get("latency", 0)
             cells.mark(Order.DELAY_FROM, [speaker], True)
 
     async def heal(self) -> None:
         for speaker, listener in self._pairs:
-            self.arena.frames[NodeId(listener)].mark(Order.DELAY_FROM, [speaker], False)
+            self.run_context.frames[NodeId(listener)].mark(Order.DELAY_FROM, [speaker], False)
         more = self.proof.evidence["delayed"] = self._count_increases(FaultCounterCell.DELAYED, self._before)
         self.proof.fired = sum(more.values()) > 0

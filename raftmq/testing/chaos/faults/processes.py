@@ -41,7 +41,7 @@ class KillFault(Fault[Kill]):
 
     async def heal(self) -> None:
         await self.restart_exited_targets()
-        self.proof.evidence["restarted"] = {str(node): self.arena.processes.pid(node) for node in self.targets}
+        self.proof.evidence["restarted"] = {str(node): self.run_context.processes.pid(node) for node in self.targets}
 
 
 class PauseFault(Fault[Pause]):
@@ -53,7 +53,7 @@ class PauseFault(Fault[Pause]):
     async def inject(self) -> None:
         chosen = self.choose_running_targets()
         for node in chosen:
-            self.arena.processes.pause(node)
+            self.run_context.processes.pause(node)
         states = self.proof.evidence["states"] = await wait_until_stopped(
             {str(node): pid for node, pid in chosen.items()}
         )
@@ -62,8 +62,8 @@ class PauseFault(Fault[Pause]):
 
     async def heal(self) -> None:
         for node in self.targets:
-            if self.arena.processes.pid(node) is not None:
-                self.arena.processes.resume(node)
+            if self.run_context.processes.pid(node) is not None:
+                self.run_context.processes.resume(node)
 
 
 def are_gone(pids: Iterable[int | None]) -> bool:
@@ -106,8 +106,8 @@ class RollingRestartFault(Fault[RollingRestart]):
     words = "rolling restart"
 
     async def inject(self) -> None:
-        self.targets = self.arena.nodes_among(self.plan.nodes)
-        rounds = [await restart_gracefully(self.arena.processes, node) for node in self.targets]
+        self.targets = self.run_context.nodes_among(self.plan.nodes)
+        rounds = [await restart_gracefully(self.run_context.processes, node) for node in self.targets]
         self.proof.evidence["rounds"] = rounds
         has_led = self.plan.nodes is not None or any(round_["led"] for round_ in rounds)
         self.proof.fired = has_led and all(
@@ -184,7 +184,7 @@ class CpuStarvationFault(Fault[Starve]):
         self._began = 0.0
 
     @classmethod
-    def unavailable_reason(cls, plan: Starve, means: Capabilities) -> str:
+    def unavailable_reason(cls, plan: Starve, capabilities: Capabilities) -> str:
         if plan.manner == "hogs" and len(os.sched_getaffinity(0)) < 2:
             return "this machine has only one CPU, so CPU hogs would starve all nodes and the experiment itself"
         return ""
@@ -202,7 +202,7 @@ class CpuStarvationFault(Fault[Starve]):
         for _ in range(self.plan.hogs):
             # Use a separate session, because Linux divides CPU time among sessions first and then within them.
             hog = subprocess.Popen(  # noqa: ASYNC220, S603
-                [self.arena.python, "-c", "while True: pass"], start_new_session=True
+                [self.run_context.python, "-c", "while True: pass"], start_new_session=True
             )
             os.sched_setaffinity(hog.pid, {cpu})
             self._cpu_hogs.append(hog)

@@ -28,20 +28,20 @@ class UpgradeFault(Fault[Upgrade]):
     @property
     def title(self) -> str:
         nodes = self.where or "all nodes"
-        if self.arena.launcher.previous_release is None:
+        if self.run_context.launcher.previous_release is None:
             return f"restart {nodes} with the same release (an upgrade needs --previous-release)"
         verb = "upgrade" if self.plan.to == "current" else "downgrade"
         return f"{verb} {nodes}" + (" and raise the cluster version" if self.plan.raise_version else "")
 
     async def inject(self) -> None:
-        arena = self.arena
-        self.targets = arena.nodes_among(self.plan.nodes)
+        run_context = self.run_context
+        self.targets = run_context.nodes_among(self.plan.nodes)
         before = await self._cluster_version()
         rounds: list[dict[str, Any]] = []
         self.proof.evidence["rounds"] = rounds
         for node in self.targets:
-            arena.launcher.select_release(node, previous=self.plan.to == "previous")
-            rounds.append(await restart_gracefully(arena.processes, node))
+            run_context.launcher.select_release(node, previous=self.plan.to == "previous")
+            rounds.append(await restart_gracefully(run_context.processes, node))
             if rounds[-1]["by_itself"] and rounds[-1]["status"]:
                 self.proof.violation = f"node {node} exited with status {rounds[-1]['status']}"
             if rounds[-1]["new_pid"] is None:
@@ -64,10 +64,10 @@ class UpgradeFault(Fault[Upgrade]):
             stop=stop_after_delay(CALL_TIMEOUT_MS / 1000),
             reraise=True,
         )
-        return await retrying(self.arena.admin.cluster.raise_version, CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
+        return await retrying(self.run_context.admin.cluster.raise_version, CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
 
     async def _cluster_version(self) -> ClusterVersion:
-        version = (await self.arena.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
+        version = (await self.run_context.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
         if version is None:
             raise NotAsPlanned("the previous release is too old for this fault: it does not report its cluster version")
         return version

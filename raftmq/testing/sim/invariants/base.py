@@ -120,14 +120,14 @@ class Invariant:
 
     name: ClassVar[str] = ""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
         """Called when a replica's log, persisted state, applied state or known leader has changed (see
         ``invariant_checker``)."""
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
         """Called once for each committed entry of a partition, in order, when the first replica knows of the commit."""
 
-    def on_survey(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, observation: ReplicaObservation) -> None:
         """Run expensive checks on a replica. This is called periodically and at the end, even if nothing changed."""
 
     def on_boot(self, process: NodeProcess) -> None:

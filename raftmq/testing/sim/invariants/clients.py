@@ -66,11 +66,11 @@ class ServedMetadataRecorder(Invariant):
     def on_boot(self, process: NodeProcess) -> None:
         self._record_metadata(process, 0, (), {}, "")
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if sight.group_id != CONTROLLER_GROUP:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if observation.group_id != CONTROLLER_GROUP:
             return
-        image = sight.process.core.controller.image
-        number = self._process_number(sight.process)
+        image = observation.process.core.controller.image
+        number = self._process_number(observation.process)
         if image.version == self._last_recorded_versions.get(number):
             return
         self._last_recorded_versions[number] = image.version
@@ -84,7 +84,7 @@ class ServedMetadataRecorder(Invariant):
             )
             for topic in image.topics.values()
         }
-        self._record_metadata(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
+        self._record_metadata(observation.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
 
     def _process_number(self, process: NodeProcess) -> int:
         for number, candidate in enumerate(self._processes):

@@ -23,12 +23,13 @@ class ElectionSafety(Invariant):
     def __init__(self) -> None:
         self._leaders: dict[tuple[GroupId, Term], ReplicaId] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if sight.role is Role.LEADER:
-            first = self._leaders.setdefault((sight.group_id, sight.term), sight.group.me)
-            if first != sight.group.me:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if observation.role is Role.LEADER:
+            first = self._leaders.setdefault((observation.group_id, observation.term), observation.group.me)
+            if first != observation.group.me:
                 self.raise_violation(
-                    f"group {sight.group_id} has two leaders in term {sight.term}: {first} and {sight.group.me}"
+                    f"group {observation.group_id} has two leaders in term {observation.term}: {first} and "
+                    f"{observation.group.me}"
                 )
 
 
@@ -38,13 +39,14 @@ class LeaderAppendOnly(Invariant):
 
     name = "R2 leader append-only"
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if sight.role is Role.LEADER and sight.was_leader:
-            assert sight.before is not None
-            if sight.kept < sight.before.last:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if observation.role is Role.LEADER and observation.was_leader:
+            assert observation.before is not None
+            if observation.kept < observation.before.last:
                 self.raise_violation(
-                    f"{sight.group.me} leads group {sight.group_id} in term {sight.term}, but its log, which ended at "
-                    f"index {sight.before.last}, changed after index {sight.kept}"
+                    f"{observation.group.me} leads group {observation.group_id} in term {observation.term}, but its "
+                    "log, which ended at "
+                    f"index {observation.before.last}, changed after index {observation.kept}"
                 )
 
 
@@ -61,20 +63,23 @@ class LogMatching(Invariant):
     def __init__(self) -> None:
         self._chain_hashes: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        for entry in sight.entries:
-            chain = self._chain_hashes.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        for entry in observation.entries:
+            chain = self._chain_hashes.setdefault((observation.group_id, entry.index, entry.term), entry.chain)
             if chain != entry.chain:
                 self.raise_violation(
-                    f"group {sight.group_id}: entry {entry.index} of term {entry.term} differs on {sight.group.me}"
+                    f"group {observation.group_id}: entry {entry.index} of term {entry.term} differs on "
+                    f"{observation.group.me}"
                 )
 
-    def on_survey(self, sight: ReplicaObservation) -> None:
+    def on_survey(self, observation: ReplicaObservation) -> None:
         """Check that the in-memory entries have not changed since they were observed."""
-        for index in range(sight.group.row.raft_start, sight.last + 1):
-            entry = sight.group.entry(LogIndex(index))
-            if entry is not None and entry.chain != sight.chains[index]:
-                self.raise_violation(f"group {sight.group_id}: entry {index} has changed on {sight.group.me}")
+        for index in range(observation.group.row.raft_start, observation.last + 1):
+            entry = observation.group.entry(LogIndex(index))
+            if entry is not None and entry.chain != observation.chains[index]:
+                self.raise_violation(
+                    f"group {observation.group_id}: entry {index} has changed on {observation.group.me}"
+                )
 
 
 class LeaderCompleteness(Invariant):
@@ -87,17 +92,22 @@ class LeaderCompleteness(Invariant):
         self._highest_commit_by_term: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
         """Maps each term to the highest commit index seen by then, and the chain hash up to there."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        commits = self._highest_commit_by_term.setdefault(sight.group_id, {})
-        highest = commits.get(sight.term)
-        if sight.commit and (highest is None or highest[0] < sight.commit) and sight.commit < len(sight.chains):
-            commits[sight.term] = (sight.commit, sight.chains[sight.commit])
-        if sight.role is Role.LEADER and not sight.was_leader:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        commits = self._highest_commit_by_term.setdefault(observation.group_id, {})
+        highest = commits.get(observation.term)
+        if (
+            observation.commit
+            and (highest is None or highest[0] < observation.commit)
+            and observation.commit < len(observation.chains)
+        ):
+            commits[observation.term] = (observation.commit, observation.chains[observation.commit])
+        if observation.role is Role.LEADER and not observation.was_leader:
             for term, (index, chain) in commits.items():
-                if term < sight.term:
+                if term < observation.term:
                     self.require(
-                        index <= sight.last and sight.chains[index] == chain,
-                        f"{sight.group.me} leads group {sight.group_id} in term {sight.term} without entry {index}, "
+                        index <= observation.last and observation.chains[index] == chain,
+                        f"{observation.group.me} leads group {observation.group_id} in term {observation.term} without "
+                        f"entry {index}, "
                         f"which was committed by term {term}",
                     )
 
@@ -118,37 +128,40 @@ class StateMachineSafety(Invariant):
         self._states: dict[tuple[GroupId, LogIndex], tuple[int, int, int]] = {}
         self._state_rows_by_applied_index: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        committed = self._committed_chain_hashes.setdefault(sight.group_id, [sight.chains[0]])
-        begin = sight.before.commit if sight.before is not None else 0
-        for index in range(begin + 1, sight.commit + 1):
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        committed = self._committed_chain_hashes.setdefault(observation.group_id, [observation.chains[0]])
+        begin = observation.before.commit if observation.before is not None else 0
+        for index in range(begin + 1, observation.commit + 1):
             if index < len(committed):
-                if committed[index] != sight.chains[index]:
+                if committed[index] != observation.chains[index]:
                     self.raise_violation(
-                        f"group {sight.group_id}: {sight.group.me} commits an entry {index} that differs from the one "
+                        f"group {observation.group_id}: {observation.group.me} commits an entry {index} that differs "
+                        "from the one "
                         "committed before"
                     )
             else:
-                committed.append(sight.chains[index])
-        machine = sight.group.machine
+                committed.append(observation.chains[index])
+        machine = observation.group.machine
         state = (machine.next_offset, machine.log_start_offset, getattr(machine, "log_tick", 0))
-        first = self._states.setdefault((sight.group_id, machine.applied_index), state)
+        first = self._states.setdefault((observation.group_id, machine.applied_index), state)
         if first != state:
             self.raise_violation(
-                f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me} has {state}, "
+                f"group {observation.group_id} at applied index {machine.applied_index}: {observation.group.me} has "
+                f"{state}, "
                 f"not {first}"
             )
 
-    def on_survey(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
+    def on_survey(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
         if not isinstance(machine, PartitionMachine) or machine.applied_index == 0:
             return
         rows = [row for row in machine.all_rows() if not _is_replica_local_row(machine, row)]
-        first = self._state_rows_by_applied_index.setdefault((sight.group_id, machine.applied_index), rows)
+        first = self._state_rows_by_applied_index.setdefault((observation.group_id, machine.applied_index), rows)
         if first != rows:
             others = {(kind.name, key) for kind, key, _ in set(rows) ^ set(first)}
             self.raise_violation(
-                f"group {sight.group_id} at applied index {machine.applied_index}: the state of {sight.group.me} "
+                f"group {observation.group_id} at applied index {machine.applied_index}: the state of "
+                f"{observation.group.me} "
                 f"differs from that seen before, in the rows {sorted(others)}"
             )
 
@@ -179,30 +192,40 @@ class Commit(Invariant):
     def __init__(self, nodes: dict[int, SimNode]) -> None:
         self._nodes = nodes
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        applied = sight.group.machine.applied_index
-        if not applied <= sight.commit <= sight.last:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        applied = observation.group.machine.applied_index
+        if not applied <= observation.commit <= observation.last:
             self.raise_violation(
-                f"{sight}: applied <= commit <= last index does not hold: {applied} <= {sight.commit} <= {sight.last}"
+                f"{observation}: applied <= commit <= last index does not hold: {applied} <= {observation.commit} <= "
+                f"{observation.last}"
             )
-        before = sight.before
-        if before is not None and before.process is sight.process and sight.commit < before.commit:
-            self.raise_violation(f"{sight}: the commit index decreased from {before.commit} to {sight.commit}")
-        if sight.role is Role.LEADER and before is not None and sight.was_leader and sight.commit > before.commit:
-            self._durable_on_majority(sight)
+        before = observation.before
+        if before is not None and before.process is observation.process and observation.commit < before.commit:
+            self.raise_violation(
+                f"{observation}: the commit index decreased from {before.commit} to {observation.commit}"
+            )
+        if (
+            observation.role is Role.LEADER
+            and before is not None
+            and observation.was_leader
+            and observation.commit > before.commit
+        ):
+            self._durable_on_majority(observation)
 
-    def _durable_on_majority(self, sight: ReplicaObservation) -> None:
-        memberships = sight.group.row.memberships
-        in_force = sum(index <= sight.commit for index, _ in memberships) - 1
+    def _durable_on_majority(self, observation: ReplicaObservation) -> None:
+        memberships = observation.group.row.memberships
+        in_force = sum(index <= observation.commit for index, _ in memberships) - 1
         lacking = [
-            self._describe_missing_majority(sight, membership) for _, membership in memberships[max(in_force, 0) :]
+            self._describe_missing_majority(observation, membership)
+            for _, membership in memberships[max(in_force, 0) :]
         ]
         if all(lacking):
             raise Violated(
-                f"{self.name}: Raft group {sight.group_id}: {sight.group.me} commits index {sight.commit}, {lacking[0]}"
+                f"{self.name}: Raft group {observation.group_id}: {observation.group.me} commits index "
+                f"{observation.commit}, {lacking[0]}"
             )
 
-    def _describe_missing_majority(self, sight: ReplicaObservation, membership: Membership) -> str:
+    def _describe_missing_majority(self, observation: ReplicaObservation, membership: Membership) -> str:
         """Describe a set of voters in which no majority has stored the committed entry durably, or return "" if there
         is no such set.
         """
@@ -210,7 +233,7 @@ class Commit(Invariant):
             holders = [
                 voter
                 for voter in sorted(voters)
-                if _has_durable_entry(self._nodes.get(voter.node), sight, sight.commit)
+                if _has_durable_entry(self._nodes.get(voter.node), observation, observation.commit)
             ]
             if 2 * len(holders) <= len(voters):
                 return (
@@ -220,10 +243,10 @@ class Commit(Invariant):
         return ""
 
 
-def _has_durable_entry(node: SimNode | None, sight: ReplicaObservation, index: LogIndex) -> bool:
+def _has_durable_entry(node: SimNode | None, observation: ReplicaObservation, index: LogIndex) -> bool:
     if node is None:
         return False  # its machine has left the cluster
-    row = node.durable.rows.get(sight.group_id)
+    row = node.durable.rows.get(observation.group_id)
     if node.is_put_back or (node.has_ever_lost_data and (row is None or row.suspect)):
         return True
     return row is not None and node.durable.last.get(row.generation, 0) >= index
@@ -269,10 +292,12 @@ class TermsNeverFall(Invariant):
     def __init__(self) -> None:
         self._highest_sent_terms: dict[tuple[GroupId, ReplicaId], Term] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        before = sight.before
-        if before is not None and before.process is sight.process and sight.term < before.term:
-            self.raise_violation(f"group {sight.group_id}: the term decreased from {before.term} to {sight.term}")
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        before = observation.before
+        if before is not None and before.process is observation.process and observation.term < before.term:
+            self.raise_violation(
+                f"group {observation.group_id}: the term decreased from {before.term} to {observation.term}"
+            )
 
     def on_boot(self, process: NodeProcess) -> None:
         assert process.node_core is not None
@@ -346,14 +371,20 @@ class CommitOnlyOwnTerm(Invariant):
 
     name = "R10 commit by counting"
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        before = sight.before
-        if sight.role is Role.LEADER and sight.was_leader and before is not None and sight.commit > before.commit:
-            term = sight.terms[sight.commit]
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        before = observation.before
+        if (
+            observation.role is Role.LEADER
+            and observation.was_leader
+            and before is not None
+            and observation.commit > before.commit
+        ):
+            term = observation.terms[observation.commit]
             self.require(
-                term == sight.term,
-                f"group {sight.group_id}: {sight.group.me}, leader of term {sight.term}, commits up to "
-                f"{sight.commit}, an entry of term {term}",
+                term == observation.term,
+                f"group {observation.group_id}: {observation.group.me}, leader of term {observation.term}, commits up "
+                "to "
+                f"{observation.commit}, an entry of term {term}",
             )
 
 
@@ -374,22 +405,22 @@ class OverlappingQuorums(Invariant):
         self._seen_memberships: dict[GroupId, list[Membership]] = {}
         self._started_over_replicas: set[tuple[ReplicaId, Generation]] = set()
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        row = sight.group.row
-        replica = (sight.group.me, sight.generation)
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        row = observation.group.row
+        replica = (observation.group.me, observation.generation)
         if row.damaged is not None:
             self._started_over_replicas.add(replica)
         indexed_memberships = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over_replicas :]
         memberships = [membership for _, membership in indexed_memberships]
-        if memberships == self._seen_memberships.get(sight.group_id):
+        if memberships == self._seen_memberships.get(observation.group_id):
             return
-        self._seen_memberships[sight.group_id] = memberships
-        terms = [sight.group.node.term_at(index) or Term(0) for index, _ in indexed_memberships]
+        self._seen_memberships[observation.group_id] = memberships
+        terms = [observation.group.node.term_at(index) or Term(0) for index, _ in indexed_memberships]
         for (earlier, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
             for quorum in _quorums(earlier) if recovery_era(before) == recovery_era(after) else ():
                 self.require(
                     all(quorum & rival for rival in _quorums(other)),
-                    f"group {sight.group_id}: {earlier} and {other} have majorities without a common member",
+                    f"group {observation.group_id}: {earlier} and {other} have majorities without a common member",
                 )
 
 

@@ -21,11 +21,11 @@ class MonotonicCommittedOffsets(Invariant):
     def __init__(self) -> None:
         self._last_applied_offsets: dict[GroupId, tuple[LogIndex, Offsets]] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
         if not isinstance(machine, GroupsMachine):
             return
-        index, before = self._last_applied_offsets.get(sight.group_id, (LogIndex(0), {}))
+        index, before = self._last_applied_offsets.get(observation.group_id, (LogIndex(0), {}))
         if machine.applied_index <= index:
             return
         now: Offsets = {
@@ -39,7 +39,7 @@ class MonotonicCommittedOffsets(Invariant):
                 f"{name}, {key}: the committed offset was {offset} at entry {index}, but is {now.get((name, key))} at "
                 f"entry {machine.applied_index}",
             )
-        self._last_applied_offsets[sight.group_id] = machine.applied_index, now
+        self._last_applied_offsets[observation.group_id] = machine.applied_index, now
 
 
 class OwnersAreMembers(Invariant):
@@ -48,8 +48,8 @@ class OwnersAreMembers(Invariant):
 
     name = "O4 one owner"
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
         if not isinstance(machine, GroupsMachine):
             return
         for name, group in machine.groups.items():
@@ -78,13 +78,17 @@ class GroupCoordinatorsAgree(Invariant):
     def __init__(self) -> None:
         self._states: dict[GroupId, dict[LogIndex, State]] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
-        if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied_new_entries:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
+        if (
+            not isinstance(machine, GroupsMachine)
+            or machine.applied_index == 0
+            or not observation.has_applied_new_entries
+        ):
             return
-        states = self._states.setdefault(sight.group_id, {})
+        states = self._states.setdefault(observation.group_id, {})
         state = _comparable_state(machine)
-        where = f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me}"
+        where = f"group {observation.group_id} at applied index {machine.applied_index}: {observation.group.me}"
         first = states.get(machine.applied_index)
         if first is None:
             states[machine.applied_index] = state

@@ -65,22 +65,22 @@ class ProducerSequences(Invariant):
         self._epoch_and_next_sequence: dict[tuple[GroupId, int], tuple[int, int]] = {}
         """Epoch and next sequence number, by group and producer."""
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is not EntryKind.DATA:
             return
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if not header.producer_id:
             return
-        epoch, following = self._epoch_and_next_sequence.get((sight.group_id, header.producer_id), (-1, 0))
+        epoch, following = self._epoch_and_next_sequence.get((observation.group_id, header.producer_id), (-1, 0))
         wanted = following if header.producer_epoch == epoch else 0
         is_numbered = not header.flags & (FLAG_CONTROL | FLAG_UNNUMBERED)
         if header.producer_epoch < epoch or (is_numbered and header.first_sequence != wanted):
             self.raise_violation(
-                f"group {sight.group_id}: entry {entry.index} of producer {header.producer_id} has epoch "
+                f"group {observation.group_id}: entry {entry.index} of producer {header.producer_id} has epoch "
                 f"{header.producer_epoch} and sequence {header.first_sequence}, but follows epoch {epoch} with next "
                 f"sequence {following}"
             )
-        self._epoch_and_next_sequence[sight.group_id, header.producer_id] = (
+        self._epoch_and_next_sequence[observation.group_id, header.producer_id] = (
             header.producer_epoch,
             wanted + header.count * is_numbered,
         )
@@ -94,14 +94,14 @@ class MonotonicCommittedTerms(Invariant):
     def __init__(self) -> None:
         self._latest_terms: dict[GroupId, Term] = {}
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        newest = self._latest_terms.get(sight.group_id, Term(0))
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
+        newest = self._latest_terms.get(observation.group_id, Term(0))
         if entry.term != newest:
             self.require(
                 entry.term > newest,
-                f"group {sight.group_id}: entry {entry.index} has term {entry.term}, after term {newest}",
+                f"group {observation.group_id}: entry {entry.index} has term {entry.term}, after term {newest}",
             )
-            self._latest_terms[sight.group_id] = entry.term
+            self._latest_terms[observation.group_id] = entry.term
 
 
 class BatchesWhole(Invariant):
@@ -116,19 +116,21 @@ class BatchesWhole(Invariant):
     def __init__(self) -> None:
         self._next_offsets: dict[GroupId, int] = {}
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        following = self._next_offsets.get(sight.group_id, 0)
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
+        following = self._next_offsets.get(observation.group_id, 0)
         if entry.base_offset != following:
             self.raise_violation(
-                f"group {sight.group_id}: entry {entry.index} begins at offset {entry.base_offset}, not {following}"
+                f"group {observation.group_id}: entry {entry.index} begins at offset {entry.base_offset}, not "
+                f"{following}"
             )
-        self._next_offsets[sight.group_id] = entry.next_offset
+        self._next_offsets[observation.group_id] = entry.next_offset
         if entry.kind is EntryKind.DATA:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             records = decode_records(header, entry.payload)
             if len(records) != header.count or not header_matches_entry(header, entry.version, entry.count):
                 self.raise_violation(
-                    f"group {sight.group_id}: entry {entry.index} has {len(records)} records, but its header counts "
+                    f"group {observation.group_id}: entry {entry.index} has {len(records)} records, but its header "
+                    "counts "
                     f"{header.count}"
                 )
 
@@ -158,45 +160,47 @@ class LogStartObeysRetention(Invariant):
         self._trim_check_progress: dict[GroupId, tuple[LogIndex, Offset]] = {}
         """The index up to which retention entries were checked, and the highest log start that they request."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        replica = sight.group
-        machine = sight.group.machine
-        before = sight.before
-        log_start = sight.log_start
-        if before is not None and before.process is sight.process:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        replica = observation.group
+        machine = observation.group.machine
+        before = observation.before
+        log_start = observation.log_start
+        if before is not None and before.process is observation.process:
             if log_start < before.log_start:
-                self.raise_violation(f"{sight}: the log start offset decreased to {log_start}")
-            if before.generation == sight.generation and sight.start < before.start:
-                self.raise_violation(f"{sight}: the index of the first entry decreased to {sight.start}")
-        if log_start > self._highest_log_starts.get(sight.group_id, 0):
-            self._highest_log_starts[sight.group_id] = log_start
-            self._check_trims(sight, log_start)
+                self.raise_violation(f"{observation}: the log start offset decreased to {log_start}")
+            if before.generation == observation.generation and observation.start < before.start:
+                self.raise_violation(f"{observation}: the index of the first entry decreased to {observation.start}")
+        if log_start > self._highest_log_starts.get(observation.group_id, 0):
+            self._highest_log_starts[observation.group_id] = log_start
+            self._check_trims(observation, log_start)
         has_evicted = replica.row.anchor.offset > machine.uncompacted_from
         if has_evicted and replica.manifest is not None:
-            self._expect_in_bucket(sight)
+            self._expect_in_bucket(observation)
         if (has_evicted and replica.manifest is None) or log_start > machine.next_offset:
             self.raise_violation(
-                f"{sight}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends at "
+                f"{observation}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends "
+                "at "
                 f"{machine.uncompacted_from}, the log start is {log_start}, and the end is {machine.next_offset}"
             )
-        if sight.start > machine.applied_index + 1:
+        if observation.start > machine.applied_index + 1:
             self.raise_violation(
-                f"{sight}: the log begins at index {sight.start}, but the applied index is only {machine.applied_index}"
+                f"{observation}: the log begins at index {observation.start}, but the applied index is only "
+                f"{machine.applied_index}"
             )
 
-    def on_survey(self, sight: ReplicaObservation) -> None:
-        if sight.group.manifest is not None:
-            self._expect_in_bucket(sight)
+    def on_survey(self, observation: ReplicaObservation) -> None:
+        if observation.group.manifest is not None:
+            self._expect_in_bucket(observation)
 
-    def _expect_in_bucket(self, sight: ReplicaObservation) -> None:
+    def _expect_in_bucket(self, observation: ReplicaObservation) -> None:
         """Check that the bucket has every readable record that has left the replica's disk."""
-        exists = sight.group_id in self._histories.metadata().groups
+        exists = observation.group_id in self._histories.metadata().groups
         if exists and (
             problem := self._eviction_checker.describe_unreadable_record(
-                sight, self._highest_log_starts.get(sight.group_id, Offset(0))
+                observation, self._highest_log_starts.get(observation.group_id, Offset(0))
             )
         ):
-            self.raise_violation(f"{sight}: {problem}")
+            self.raise_violation(f"{observation}: {problem}")
 
     def on_operation_ended(self, operation: Operation) -> None:
         if isinstance(operation, OutOfRange):
@@ -209,14 +213,14 @@ class LogStartObeysRetention(Invariant):
                 f"{self._highest_log_starts.get(group or GroupId(0))}",
             )
 
-    def _check_trims(self, sight: ReplicaObservation, log_start: Offset) -> None:
+    def _check_trims(self, observation: ReplicaObservation, log_start: Offset) -> None:
         """Check that every deletion of old records that advanced a replica's log start offset was allowed.
 
         Few simulation steps need this check.
         """
-        history = self._histories.for_group(sight.group_id)
-        judged, asked = self._trim_check_progress.get(sight.group_id, (LogIndex(0), Offset(0)))
-        applied = sight.group.machine.applied_index
+        history = self._histories.for_group(observation.group_id)
+        judged, asked = self._trim_check_progress.get(observation.group_id, (LogIndex(0), Offset(0)))
+        applied = observation.group.machine.applied_index
         for index in range(judged + 1, applied + 1):
             entry = history.entry(LogIndex(index))
             if entry.kind is not EntryKind.COMMAND or entry.version != commands.VERSION:
@@ -224,23 +228,23 @@ class LogStartObeysRetention(Invariant):
             command = commands.decode(entry.inline, entry.version)
             if isinstance(command, commands.TrimCommand) and command.log_start_offset > asked:
                 asked = min(command.log_start_offset, entry.base_offset)
-                self._check_trim_allowed(sight, history, entry, asked)
-        self._trim_check_progress[sight.group_id] = max(applied, judged), asked
+                self._check_trim_allowed(observation, history, entry, asked)
+        self._trim_check_progress[observation.group_id] = max(applied, judged), asked
         self.require(
             log_start <= asked,
-            f"{sight}: the log start offset is {log_start}, but the log's trim entries allow only {asked}",
+            f"{observation}: the log start offset is {log_start}, but the log's trim entries allow only {asked}",
         )
 
     def _check_trim_allowed(
-        self, sight: ReplicaObservation, history: CommittedLog, trim: LogEntry, start: Offset
+        self, observation: ReplicaObservation, history: CommittedLog, trim: LogEntry, start: Offset
     ) -> None:
         """Check that the topic's retention settings allowed deleting the records below offset `start`.
 
         Extents are removed oldest first, so checking the last removed record is enough.
         """
         image = self._histories.metadata()
-        topic_and_partition = image.partition(sight.group_id)
-        if start <= self._histories.deleted_below.get(sight.group_id, 0) or topic_and_partition is None:
+        topic_and_partition = image.partition(observation.group_id)
+        if start <= self._histories.deleted_below.get(observation.group_id, 0) or topic_and_partition is None:
             return
         if not _is_trimmed_only_by_limits(image, topic_and_partition[0]):
             return
@@ -255,7 +259,8 @@ class LogStartObeysRetention(Invariant):
             if 0 < retention_bytes <= left:
                 return
         self.raise_violation(
-            f"{topic.name}, group {sight.group_id}: entry {trim.index} deletes the records before offset {start}, the "
+            f"{topic.name}, group {observation.group_id}: entry {trim.index} deletes the records before offset "
+            f"{start}, the "
             f"newest of which is {trim.wall_ms - last.wall_ms} ms old, and leaves {left} bytes; the retention is "
             f"{retention_ms} ms and {retention_bytes} bytes (0 means no limit)"
         )
@@ -289,12 +294,12 @@ class ReceiptReplicasDurable(Invariant):
         self._sizes: dict[GroupId, dict[int, LogIndex]] = {}
         """For each number of voters that a leader of the group has had, the end of its log when it last had them."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if sight.role is Role.LEADER:
-            membership = sight.group.node.membership
-            sizes = self._sizes.setdefault(sight.group_id, {})
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if observation.role is Role.LEADER:
+            membership = observation.group.node.membership
+            sizes = self._sizes.setdefault(observation.group_id, {})
             size = max(len(membership.voters), len(membership.outgoing))
-            sizes[size] = max(sight.last, sizes.get(size, sight.last))
+            sizes[size] = max(observation.last, sizes.get(size, observation.last))
 
     def on_operation_ended(self, operation: Operation) -> None:
         if not isinstance(operation, Send) or not operation.is_durably_acknowledged or operation.log_index == 0:

@@ -39,10 +39,10 @@ class Topics(Invariant):
         self._requested_changes: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
         """The requests for each change, each with the last index that was committed before it."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if sight.group_id != CONTROLLER_GROUP:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if observation.group_id != CONTROLLER_GROUP:
             return
-        for index in range(self._last_replayed_index + 1, sight.commit + 1):
+        for index in range(self._last_replayed_index + 1, observation.commit + 1):
             entry = self._history.entry(LogIndex(index))
             self._last_replayed_index = entry.index
             if entry.kind is EntryKind.COMMAND:
@@ -129,25 +129,26 @@ class ReportedLeadersAgree(Invariant):
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
         self._highest_reported_terms: dict[tuple[str, GroupId], Term] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        node_core = sight.process.node_core
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        node_core = observation.process.node_core
         assert node_core is not None
-        answered = node_core.replicas.leader_of(sight.group_id)
+        answered = node_core.replicas.leader_of(observation.group_id)
         if answered is not None:
             node, term = answered
-            first = self._leaders.setdefault((sight.group_id, term), node)
+            first = self._leaders.setdefault((observation.group_id, term), node)
             if first != node:
                 self.raise_violation(
-                    f"group {sight.group_id}, term {term}: {sight.process.name} reports the leader {node}, but {first} "
+                    f"group {observation.group_id}, term {term}: {observation.process.name} reports the leader {node}, "
+                    f"but {first} "
                     "was reported before"
                 )
-            reporter = sight.process.name, sight.group_id
+            reporter = observation.process.name, observation.group_id
             newest = self._highest_reported_terms.get(reporter)
             if term != newest:
                 self._highest_reported_terms[reporter] = term
                 if newest is not None and term < newest:
                     self.raise_violation(
-                        f"group {sight.group_id}: {sight.process.name} reports term {term}, after {newest}"
+                        f"group {observation.group_id}: {observation.process.name} reports term {term}, after {newest}"
                     )
 
 
@@ -218,9 +219,9 @@ class MetadataMatchesReplay(Invariant):
         self._reference_images = [self._reference_machine.image]
         """The reference image after each entry, by log index."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
-        if not isinstance(machine, MetadataMachine) or not sight.has_applied_new_entries:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
+        if not isinstance(machine, MetadataMachine) or not observation.has_applied_new_entries:
             return
         for index in range(len(self._reference_images), machine.applied_index + 1):
             self._reference_machine.apply(self._history.entry(LogIndex(index)))
@@ -231,5 +232,5 @@ class MetadataMatchesReplay(Invariant):
             names = [field.name for field in fields(MetadataImage)]
             differing = [name for name in names if getattr(image, name) != getattr(expected, name)]
             self.raise_violation(
-                f"{sight} at entry {machine.applied_index}: {differing} differ from a replay of the log"
+                f"{observation} at entry {machine.applied_index}: {differing} differ from a replay of the log"
             )

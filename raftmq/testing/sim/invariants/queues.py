@@ -204,14 +204,14 @@ class OneStatePerMessage(Invariant):
     def __init__(self) -> None:
         self._state_hash_by_applied_index: dict[tuple[GroupId, LogIndex], bytes] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
-        if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied_new_entries:
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
+        if not isinstance(machine, PartitionMachine) or not machine.queues or not observation.has_applied_new_entries:
             return
         if machine.applied_index % WHOLE_EVERY == 0:
-            self._check_queues(sight.group, machine)
+            self._check_queues(observation.group, machine)
         else:
-            self._check_numbers(sight.group, machine)
+            self._check_numbers(observation.group, machine)
 
     def check_final(self, final: FinalState) -> None:
         for node in final.nodes:

@@ -19,16 +19,16 @@ class EvictionChecker:
         self._last_passed_inputs: dict[tuple[int, GroupId], tuple[object, ...]] = {}
         """What the last successful check of each replica depended on."""
 
-    def describe_unreadable_record(self, sight: ReplicaObservation, newest_start: Offset) -> str:
+    def describe_unreadable_record(self, observation: ReplicaObservation, newest_start: Offset) -> str:
         """Describe a record that the replica has evicted and cannot read back, or return an empty string.
 
         The replica's manifest must name an object for each record from its log start on. From `newest_start` on, which
         is the highest log start of any replica, the object must exist and hold the committed entries.
         """
-        replica = sight.group
-        objects = sight.process.object_store.objects
+        replica = observation.group
+        objects = observation.process.object_store.objects
         manifest = replica.manifest
-        offset = sight.log_start
+        offset = observation.log_start
         end = replica.row.anchor.offset
         assert manifest is not None
         inputs = (
@@ -37,20 +37,20 @@ class EvictionChecker:
             end,
             len(manifest),
             manifest.next_index,
-            sight.process.object_store.requests["delete"],
+            observation.process.object_store.requests["delete"],
             len(objects),
         )
-        if self._last_passed_inputs.get(place := (sight.process.number, sight.group_id)) == inputs:
+        if self._last_passed_inputs.get(place := (observation.process.number, observation.group_id)) == inputs:
             return ""
         for segment in manifest.segments_after_offset(offset):
             if offset >= end or segment.first_offset > offset:
                 break
-            key = layout.segment_key(sight.process.core.controller.cluster_id, sight.group_id, segment.name)
+            key = layout.segment_key(observation.process.core.controller.cluster_id, observation.group_id, segment.name)
             if segment.next_offset > newest_start and self._verified_segments.get(key) != (segment, objects.get(key)):
                 if key not in objects:
                     return f"offset {offset} was evicted, but the bucket has no object {key}"
                 if problem := _describe_segment_mismatch(
-                    self._histories.for_group(sight.group_id), segment, objects[key], newest_start
+                    self._histories.for_group(observation.group_id), segment, objects[key], newest_start
                 ):
                     return f"offset {offset} was evicted, but {key} {problem}"
                 self._verified_segments[key] = segment, objects[key]

@@ -47,8 +47,8 @@ class LastStableOffsetCorrect(Invariant):
     def __init__(self) -> None:
         self._partitions: dict[GroupId, _PartitionTransactions] = {}
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
-        partition = self._partitions.setdefault(sight.group_id, _PartitionTransactions())
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
+        partition = self._partitions.setdefault(observation.group_id, _PartitionTransactions())
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
@@ -58,12 +58,13 @@ class LastStableOffsetCorrect(Invariant):
         partition.ends.append(min(partition.open.values(), default=entry.next_offset))
         if partition.ends[-1] < partition.ends[-2]:
             self.raise_violation(
-                f"group {sight.group_id}: entry {entry.index} moves the last stable offset back to {partition.ends[-1]}"
+                f"group {observation.group_id}: entry {entry.index} moves the last stable offset back to "
+                f"{partition.ends[-1]}"
             )
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
-        partition = self._partitions.get(sight.group_id)
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
+        partition = self._partitions.get(observation.group_id)
         if (
             partition is None
             or not isinstance(machine, PartitionMachine)
@@ -73,7 +74,7 @@ class LastStableOffsetCorrect(Invariant):
         stable = partition.ends[machine.applied_index]
         if machine.last_stable_offset != stable:
             self.raise_violation(
-                f"{sight} has the last stable offset {machine.last_stable_offset} at applied index "
+                f"{observation} has the last stable offset {machine.last_stable_offset} at applied index "
                 f"{machine.applied_index}; expected {stable}"
             )
 
@@ -98,11 +99,11 @@ class MarkersMatchDecisions(Invariant):
         self._found_markers: dict[tuple[int, int, int, bool], str] = {}
         """The markers found in partitions, each with its first location."""
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        if not isinstance(sight.group.machine, TransactionsMachine):
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        if not isinstance(observation.group.machine, TransactionsMachine):
             return
-        machine = self._replayed_coordinators.setdefault(sight.group_id, TransactionsMachine())
-        history = self._histories.for_group(sight.group_id)
+        machine = self._replayed_coordinators.setdefault(observation.group_id, TransactionsMachine())
+        history = self._histories.for_group(observation.group_id)
         for index in range(machine.applied_index + 1, len(history.chains)):
             for result in machine.apply(history.entry(LogIndex(index))):
                 if isinstance(result, Transaction) and result.ended is not None and result.state.is_ending:
@@ -116,12 +117,12 @@ class MarkersMatchDecisions(Invariant):
             first = self._commit_decisions.setdefault((last.producer_id, last.epoch, last.number), last.commit)
             self.require(first == last.commit, f"{last} contradicts an earlier decision for this transaction")
 
-    def on_commit(self, sight: ReplicaObservation, entry: LogEntry) -> None:
+    def on_commit(self, observation: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
                 end = header.producer_id, header.producer_epoch, header.first_sequence, bool(header.flags & FLAG_COMMIT)
-                self._found_markers.setdefault(end, f"entry {entry.index} of group {sight.group_id}")
+                self._found_markers.setdefault(end, f"entry {entry.index} of group {observation.group_id}")
 
     def check_final(self, final: FinalState) -> None:
         for end, where in self._found_markers.items():
@@ -140,15 +141,15 @@ class TransactionCoordinatorsAgree(Invariant):
     def __init__(self) -> None:
         self._states: dict[tuple[GroupId, LogIndex], dict[str, Transaction]] = {}
 
-    def on_replica_changed(self, sight: ReplicaObservation) -> None:
-        machine = sight.group.machine
+    def on_replica_changed(self, observation: ReplicaObservation) -> None:
+        machine = observation.group.machine
         if (
             not isinstance(machine, TransactionsMachine)
             or machine.applied_index == 0
-            or not sight.has_applied_new_entries
+            or not observation.has_applied_new_entries
         ):
             return
-        at = (sight.group_id, machine.applied_index)
+        at = (observation.group_id, machine.applied_index)
         state = dict(machine.transactions)
         if at not in self._states:
             self._states[at] = state
@@ -159,11 +160,11 @@ class TransactionCoordinatorsAgree(Invariant):
                 again.transactions == state
                 and sorted(again.unsettled) == sorted(machine.unsettled)
                 and again.all_rows() == rows,
-                f"{sight} has a different state after saving and restoring it at index {machine.applied_index}",
+                f"{observation} has a different state after saving and restoring it at index {machine.applied_index}",
             )
         else:
             self.require(
-                self._states[at] == state, f"{sight} at {machine.applied_index}: {state}, not {self._states[at]}"
+                self._states[at] == state, f"{observation} at {machine.applied_index}: {state}, not {self._states[at]}"
             )
 
 

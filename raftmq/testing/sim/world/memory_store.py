@@ -1,4 +1,4 @@
-"""A fast, deterministic in-memory ``interfaces.Store`` for the simulator, with fault injection.
+"""A fast, deterministic in-memory ``io_interfaces.Store`` for the simulator, with fault injection.
 
 The caller decides the effect of a power failure. ``crash`` discards unsynced writes, except for a prefix of whole
 batches that the operating system may already have written. On request it also discards synced batches, to simulate a
@@ -225,7 +225,7 @@ class Disk:
 
 
 class MemoryStore:
-    """One process's ``interfaces.Store`` on a simulated disk. It is not thread-safe."""
+    """One process's ``io_interfaces.Store`` on a simulated disk. It is not thread-safe."""
 
     def __init__(self, *, node: NodeId, store_id: StoreId) -> None:
         """Create a store on a new, empty simulated disk. The caller derives `store_id` from the simulation's random

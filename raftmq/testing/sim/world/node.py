@@ -86,9 +86,9 @@ class ObservedCore(NodeCore):
             self.told(message)
             return self.end_part(message, timeout_ms)
 
-        def observe_decision(at: GroupId, name: str, transaction: Transaction) -> Any:
-            self.decided(at)
-            return tell(at, name, transaction)
+        def observe_decision(raft_group: GroupId, name: str, transaction: Transaction) -> Any:
+            self.decided(raft_group)
+            return tell(raft_group, name, transaction)
 
         self.transactions._start_sending_markers = observe_decision  # type: ignore[method-assign]
         self._ends._apply_marker = observe_end  # type: ignore[method-assign]

@@ -106,18 +106,18 @@ class SegmentRepair(StartAfterCrash):
     def run(self, path, faults):
         with open_store(path) as store, faults:
             for segment in store.catalog.get(GENERATION):
-                remains = Rewriter(store).salvage_file(GENERATION, segment.number)
-                if remains.entries and not remains.is_intact:
-                    run(Rewriter(store).replace(remains))
+                salvaged = Rewriter(store).salvage_file(GENERATION, segment.number)
+                if salvaged.entries and not salvaged.is_intact:
+                    run(Rewriter(store).replace(salvaged))
             checkpoint(store)
 
     def read(self, store):
         checkpoint(store)
         entries = {entry.index: entry for entry in self.lost}
         for segment in store.catalog.get(GENERATION):
-            remains = Rewriter(store).salvage_file(GENERATION, segment.number)
-            assert remains.content.length, "the file with what is left of a lost entry is gone"
-            entries |= remains.entries
+            salvaged = Rewriter(store).salvage_file(GENERATION, segment.number)
+            assert salvaged.content.length, "the file with what is left of a lost entry is gone"
+            entries |= salvaged.entries
         return [entries[index] for index in sorted(entries)]
 
 

@@ -41,16 +41,16 @@ def examine(disk, at=0):
     return Rewriter(disk.store).salvage_file(GENERATION, disk.store.catalog.get(GENERATION)[at].number)
 
 
-def with_content(remains, content):
-    return salvage(GENERATION, remains.segment, PartialBytes.of(content), remains.before, remains.after)
+def with_content(salvaged, content):
+    return salvage(GENERATION, salvaged.segment, PartialBytes.of(content), salvaged.before, salvaged.after)
 
 
 def flip(disk, part):
     assert disk.memory.disk.files.damage(f"{GENERATION}-", part, 50)
 
 
-def replace(disk, remains):
-    run(Rewriter(disk.store).replace(remains))
+def replace(disk, salvaged):
+    run(Rewriter(disk.store).replace(salvaged))
     disk.checkpoint()
 
 
@@ -74,10 +74,10 @@ def test_salvaging_a_segment_file_with_a_flipped_bit_loses_only_the_affected_ent
         for at in range(content.index(part), content.index(part) + len(part))
     }
     for at in range(len(content)):
-        remains = with_content(whole, content[:at] + bytes([content[at] ^ 1 << at % 8]) + content[at + 1 :])
-        assert remains.entries == {entry.index: entry for entry in log.entries if entry.index != owners.get(at)}
-        remains.add_copies(log.entries, never)
-        assert not remains.missing_runs()
+        salvaged = with_content(whole, content[:at] + bytes([content[at] ^ 1 << at % 8]) + content[at + 1 :])
+        assert salvaged.entries == {entry.index: entry for entry in log.entries if entry.index != owners.get(at)}
+        salvaged.add_copies(log.entries, never)
+        assert not salvaged.missing_runs()
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.binary(max_size=120)), max_size=4), st.integers(0, 4_000))
@@ -87,10 +87,10 @@ def test_salvaging_a_randomly_corrupted_segment_file_never_returns_a_wrong_entry
     content = bytearray(whole.content.whole)
     for at, noise in overwrites:
         content[at : at + len(noise)] = noise
-    remains = with_content(whole, bytes(content[:length]))
-    assert all(entry == log.entries[index - 1] for index, entry in remains.entries.items())
-    remains.add_copies(log.entries, lambda _: True)
-    assert not remains.missing_runs()
+    salvaged = with_content(whole, bytes(content[:length]))
+    assert all(entry == log.entries[index - 1] for index, entry in salvaged.entries.items())
+    salvaged.add_copies(log.entries, lambda _: True)
+    assert not salvaged.missing_runs()
 
 
 def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_lost(log, monkeypatch):
@@ -103,8 +103,8 @@ def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_
         return content[position : position + size]
 
     monkeypatch.setattr(disk.store.files, "open", lambda name: SimpleNamespace(read=read))
-    remains = examine(disk)
-    assert (remains.is_intact, remains.missing_runs()) == (False, [])
+    salvaged = examine(disk)
+    assert (salvaged.is_intact, salvaged.missing_runs()) == (False, [])
 
 
 @pytest.mark.quick
@@ -113,23 +113,23 @@ def test_salvaging_a_segment_file_with_an_unreadable_page_loses_only_the_entries
     content = whole.content.whole
     for page in range(0, len(content), SIZES.page_bytes):
         runs = ReadableRun(0, content[:page]), ReadableRun(page + SIZES.page_bytes, content[page + SIZES.page_bytes :])
-        remains = salvage(GENERATION, whole.segment, PartialBytes(runs, len(content), True), whole.before, whole.after)
-        spared = [entry for entry in log.entries if entry.row in remains.content and entry.payload in remains.content]
-        assert not remains.is_intact
-        assert all(entry == log.entries[index - 1] for index, entry in remains.entries.items())
-        assert len(remains.entries) >= len(spared) - 1
+        salvaged = salvage(GENERATION, whole.segment, PartialBytes(runs, len(content), True), whole.before, whole.after)
+        spared = [entry for entry in log.entries if entry.row in salvaged.content and entry.payload in salvaged.content]
+        assert not salvaged.is_intact
+        assert all(entry == log.entries[index - 1] for index, entry in salvaged.entries.items())
+        assert len(salvaged.entries) >= len(spared) - 1
 
 
 def test_file_that_can_be_read_again_is_not_replaced_with_placeholders(log):
     disk = written(log)
     files, (name,) = disk.memory.disk.files, disk.files
     files.lose(name)
-    remains = examine(disk)
+    salvaged = examine(disk)
     files.put_back(name)
-    (missing,) = remains.missing_runs()
-    placeholders = remains.placeholders(missing, LogAnchor.after(log.entries[-1]), lambda _: None)
-    remains.entries.update((entry.index, entry) for entry in placeholders)
-    replace(disk, remains)
+    (missing,) = salvaged.missing_runs()
+    placeholders = salvaged.placeholders(missing, LogAnchor.after(log.entries[-1]), lambda _: None)
+    salvaged.entries.update((entry.index, entry) for entry in placeholders)
+    replace(disk, salvaged)
     assert read_all(disk.restart()) == log.entries
 
 
@@ -138,10 +138,10 @@ def test_damaged_file_is_not_split_while_it_is_absent(log):
     files, (name,) = disk.memory.disk.files, disk.files
     for entry in (log.entries[2], log.entries[11]):
         flip(disk, entry.payload)
-    remains = examine(disk)
+    salvaged = examine(disk)
     files.lose(name)
     with pytest.raises(StorageError, match=name):
-        replace(disk, remains)
+        replace(disk, salvaged)
 
 
 def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries(log):
@@ -158,9 +158,9 @@ def test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log(log):
     flip(disk, last.row)
     log.cut(last.index)
     other = log.data(last.count, term=9, wall_ms=last.wall_ms)
-    remains = examine(disk)
-    assert remains.add_copies([other], never) == 0
-    assert remains.add_copies([last], never) == last.size
+    salvaged = examine(disk)
+    assert salvaged.add_copies([other], never) == 0
+    assert salvaged.add_copies([last], never) == last.size
 
 
 @pytest.mark.quick
@@ -171,19 +171,19 @@ def test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_rec
     damaged = examine(disk)
     replace(disk, damaged)
     for entry, at in ((first, 1), (second, 3)):
-        remains = examine(disk, at)
-        assert (remains.content, remains.missing_runs()) == (damaged.content, [range(entry.index, entry.index + 1)])
-        remains.add_copies([entry], never)
-        replace(disk, remains)
+        salvaged = examine(disk, at)
+        assert (salvaged.content, salvaged.missing_runs()) == (damaged.content, [range(entry.index, entry.index + 1)])
+        salvaged.add_copies([entry], never)
+        replace(disk, salvaged)
     assert read_all(disk.restart()) == log.entries
     assert disk.files == sorted(file_name(GENERATION, each.number) for each in disk.store.catalog.get(GENERATION))
 
 
 def repair_steps(disk, log):
     flip(disk, log.entries[5].row)
-    remains = examine(disk)
-    remains.add_copies(log.entries, never)
-    yield from Rewriter(disk.store).replace(remains)
+    salvaged = examine(disk)
+    salvaged.add_copies(log.entries, never)
+    yield from Rewriter(disk.store).replace(salvaged)
     yield from disk.mover.remove_garbage()
 
 
@@ -213,18 +213,18 @@ def test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry(log)
 @pytest.mark.quick
 def test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime(log):
     disk = written(log)
-    remains = examine(disk)
+    salvaged = examine(disk)
     disk.store.write([put([log.data(wall_ms=99_000)])])
     disk.checkpoint()
-    replace(disk, remains)
+    replace(disk, salvaged)
     assert (read_all(disk.store), len(disk.files)) == (log.entries, 1)
 
 
 def test_segment_repair_does_not_bring_back_entries_trimmed_while_it_ran(log):
     disk = written(log)
-    remains = examine(disk)
+    salvaged = examine(disk)
     disk.store.write([log.trimmed(6)])
-    replace(disk, remains)
+    replace(disk, salvaged)
     assert disk.store.catalog.get(GENERATION)[0].first_index == 6
     assert read_all(disk.store, 6) == log.entries[5:]
 
@@ -262,9 +262,9 @@ def test_refetch_marker_file_lets_the_store_open_with_missing_segments_and_is_re
     (segments / segment_directory.REFETCH).touch()
     with pytest.raises(StorageError):
         read_all(disk.reopen())
-    remains = examine(disk)
-    remains.add_copies(log.entries, lambda _: True)
-    replace(disk, remains)
+    salvaged = examine(disk)
+    salvaged.add_copies(log.entries, lambda _: True)
+    replace(disk, salvaged)
     assert read_all(disk.restart()) == log.entries
     assert segment_directory.REFETCH not in disk.files
     disk.store.close()
