@@ -14,7 +14,6 @@ import importlib
 import io
 import json
 import os
-import pkgutil
 import runpy
 import signal
 import socket
@@ -39,13 +38,13 @@ _exit_codes: list[object] = []
 
 
 def load() -> None:
-    import raftmq.cli.commands
+    from raftmq.cli.main import VERBS, module_of
     from raftmq.cli.run_node import import_server_modules
 
     gc.disable()
     import_server_modules()
-    commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.commands.__path__, "raftmq.cli.commands.")]
-    for name in (*LOADED_LATER, *RELOADED, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
+    commands = [module_of(verb) for verb in VERBS if verb not in ("sim", "chaos", "bench", "demo", "rabbitmq")]
+    for name in (*LOADED_LATER, *RELOADED, *commands):
         importlib.import_module(name)
     gc.freeze()
     gc.enable()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.commands.chaos import ChaosExitCode
+from raftmq.cli.commands.testing.chaos import ChaosExitCode
 from raftmq.testing.sim.seed_runner import Summary
 from tools import release_check
 from tools.release_check import ROOT, Result, find_units, hash_tree, run_slow_tests, run_units, summarize

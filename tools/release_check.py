@@ -17,7 +17,7 @@ from hashlib import blake2b
 from pathlib import Path
 from xml.etree import ElementTree
 
-from raftmq.cli.commands.chaos import ChaosExitCode
+from raftmq.cli.commands.testing.chaos import ChaosExitCode
 
 ROOT = Path(__file__).parents[1]
 SEEDS = 2_000

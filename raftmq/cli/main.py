@@ -80,17 +80,32 @@ SECTIONS = {
 overview uses these copies, because importing all commands takes seconds."""
 VERBS = {verb: summary for section in SECTIONS.values() for verb, summary in section.items()}
 
+_PACKAGES = {
+    "nodes": "init up down serve logs config",
+    "messages": "produce consume publish request",
+    "resources": "topic queue exchange vhost policy group transaction definitions apply",
+    "operations": "cluster connection explain",
+    "backups": "backup restore verify export",
+    "mirrors": "mirror",
+    "rabbitmq": "rabbitmq",
+    "access": "user acl quota certs whoami",
+    "demo": "demo",
+    "bench": "bench",
+    "testing": "chaos conformance sim",
+    "tools": "protos completion version help",
+}
+"""The packages of ``raftmq.cli.commands``, each with its subcommands."""
 _MODULES = {
     "up": "up_down",
     "down": "up_down",
     "request": "publish",
-    "demo": "demo.command",
-    "bench": "bench.command",
-    "rabbitmq": "rabbitmq.command",
+    "demo": "command",
+    "bench": "command",
+    "rabbitmq": "command",
     "version": "version_and_help",
     "help": "version_and_help",
 }
-"""The modules of ``raftmq.cli.commands`` that are not named after their subcommand."""
+"""The modules that are not named after their subcommand."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"
 """The environment variable that shells set to request tab completions."""
@@ -98,7 +113,8 @@ COMPLETING = "_RAFTMQ_COMPLETE"
 
 def module_of(verb: str) -> str:
     """Return a subcommand's module, which defines either a Typer ``app`` or a function named after the subcommand."""
-    return f"raftmq.cli.commands.{_MODULES.get(verb, verb)}"
+    package = next(package for package, verbs in _PACKAGES.items() if verb in verbs.split())
+    return f"raftmq.cli.commands.{package}.{_MODULES.get(verb, verb)}"
 
 
 def build(verbs: Iterable[str] = tuple(VERBS)) -> typer.Typer:

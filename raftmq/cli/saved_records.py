@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from google.protobuf.json_format import MessageToDict
 
-from raftmq.cli.commands.consume import bytes_field
+from raftmq.cli.commands.messages.consume import bytes_field
 from raftmq.mirror.record_comparison import UnmatchedRecord
 from raftmq.node.storage.atomic_file import atomic_file
 from raftmq.node.storage.sync_checkpoint import sync_directory

@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.commands.cluster_operations import upgrade_hold_message
+from raftmq.cli.commands.operations.cluster_operations import upgrade_hold_message
 from raftmq.client.types import (
     ClusterNodeDescription,
     ClusterVersion,

@@ -17,7 +17,7 @@ import pytest
 import raftmq
 from raftmq.cli import main
 from raftmq.cli.command_runner import Target
-from raftmq.cli.commands import consume, produce
+from raftmq.cli.commands.messages import consume, produce
 from raftmq.cli.input.options import RecordAttributes
 from raftmq.cli.input.record_parser import Input
 from raftmq.client import Acks

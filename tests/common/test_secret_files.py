@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.commands.mirror_options import _parse_properties
+from raftmq.cli.commands.mirrors.mirror_options import _parse_properties
 from raftmq.cli.push.signing import SigningSecrets
 from raftmq.client.net.login import read_password
 from raftmq.common.auth.access_keys import parse_seeds

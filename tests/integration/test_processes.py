@@ -11,7 +11,7 @@ import pytest
 
 import raftmq
 from raftmq.cli import process_lookup, status_formatting
-from raftmq.cli.commands.cluster import take_snapshot
+from raftmq.cli.commands.operations.cluster import take_snapshot
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import dump

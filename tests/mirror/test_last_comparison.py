@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftmq.cli.commands.mirror import _wait_for_comparison
+from raftmq.cli.commands.mirrors.mirror import _wait_for_comparison
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.mirror.destination import Destination

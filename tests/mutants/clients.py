@@ -35,7 +35,7 @@ def new_number_for_a_retry(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/client/test_producer.py",
+    "tests/client/producing/test_producer.py",
     "test_pipelined_non_idempotent_producer_raises_instead_of_resending_after_a_lost_response",
 )
 def repeat_what_is_unknown(patch: Patch) -> None:
@@ -64,7 +64,7 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/client/test_producer.py",
+    "tests/client/producing/test_producer.py",
     "test_produce_batches_in_flight_behind_a_timed_out_batch_fail_with_an_unknown_outcome",
 )
 def doubtful_batch_renumbered(patch: Patch) -> None:
@@ -97,7 +97,7 @@ def receipts_one_off(patch: Patch) -> None:
     patch.setattr(RecordReceipt, "offset", property(wrong))
 
 
-@mutant(AREA, "tests/client/test_consumer.py", "test_consumer_starts_at_earliest_latest_or_a_given_offset")
+@mutant(AREA, "tests/client/consuming/test_consumer.py", "test_consumer_starts_at_earliest_latest_or_a_given_offset")
 def batch_read_from_its_start(patch: Patch) -> None:
     """A consumer that starts within a batch is given all of it."""
 
@@ -134,7 +134,7 @@ def commit_ignores_failed_records(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/client/test_consume_transform_produce.py",
+    "tests/client/transactions/test_consume_transform_produce.py",
     "test_first_transaction_takes_back_the_automatic_commits_of_the_records_that_it_covers",
 )
 def early_commits_kept(patch: Patch) -> None:

@@ -138,7 +138,7 @@ def delete_takes_the_shared_topic(patch: Patch) -> None:
     patch.setattr(cross_protocol_queues, "must_keep_topic", lambda image, topic, protocol: False)
 
 
-REDACTION = "tests/node/broker/test_redaction.py"
+REDACTION = "tests/node/broker/security/test_redaction.py"
 
 
 @mutant("front ends", REDACTION, "test_whole_name_of_a_group_decides_whether_it_is_hidden")
@@ -184,7 +184,7 @@ def attempt_id_changed_after_an_empty_response(patch: Patch) -> None:
     rewrite(patch, LeasedQueue, "_receive", "if received.messages or not received.combines_acks:", "if True:")
 
 
-CUT_OFF = "tests/node/broker/test_cut_off_watch.py"
+CUT_OFF = "tests/node/broker/dispatch/test_cut_off_watch.py"
 
 
 @mutant("front ends", CUT_OFF, "test_cut_off_node_closes_the_connections_of_every_protocol")

@@ -21,7 +21,7 @@ AREA = "consumer groups"
 GROUPS_MACHINE = "tests/core/consumer_groups/test_state_machine.py"
 POSITIONS = "tests/node/coordinator/test_committed_offset_poller.py"
 KAFKA_GROUPS = "tests/protocols/kafka/groups/test_consumer_protocol.py"
-REBALANCING = "tests/client/test_rebalancing.py"
+REBALANCING = "tests/client/consuming/test_rebalancing.py"
 
 
 @mutant(AREA, GROUPS_MACHINE, "test_only_the_current_owner_of_a_partition_can_commit")
@@ -78,7 +78,9 @@ def record_in_hand_committed(patch: Patch) -> None:
         return record
 
 
-@mutant(AREA, "tests/client/test_commits.py", "test_commit_rejected_after_a_lost_response_has_an_unknown_outcome")
+@mutant(
+    AREA, "tests/client/consuming/test_commits.py", "test_commit_rejected_after_a_lost_response_has_an_unknown_outcome"
+)
 def commit_surely_failed(patch: Patch) -> None:
     """A rejected commit is reported as definitely failed, although an earlier attempt may have succeeded."""
     patch.setattr(OutcomeTracker, "of", lambda self, error: error)

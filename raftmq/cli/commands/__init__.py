@@ -1,1 +1,1 @@
-"""The commands of the command line, with one module or package for each."""
+"""The commands of the command line, in one package for each subject."""

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftmq.cli.commands.backup_bucket import show_points
+from raftmq.cli.commands.backups.backup_bucket import show_points
 from raftmq.cli.exit_codes import CommandError
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import NotReady

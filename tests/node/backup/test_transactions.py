@@ -11,7 +11,7 @@ import pytest
 import typer
 
 from raftmq.cli.backup_location import LocalBackup
-from raftmq.cli.commands.backup import verify
+from raftmq.cli.commands.backups.backup import verify
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import MarkDeadLettersRouted, Settle, SettleKind

@@ -14,7 +14,8 @@ from rich.console import Console
 from typer.main import get_command
 
 from raftmq.cli import status_formatting
-from raftmq.cli.commands import connection, quota
+from raftmq.cli.commands.access import quota
+from raftmq.cli.commands.operations import connection
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.protobuf_conversion import from_message

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.cli.commands.cluster import take_snapshot
+from raftmq.cli.commands.operations.cluster import take_snapshot
 from raftmq.errors import PreconditionFailed
 from raftmq.health.assessment import findings
 from raftmq.testing.sim.scenarios.scenario_generator import Plan

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from random import Random
 
-from raftmq.cli.commands.mirror import _wait_for_comparison
+from raftmq.cli.commands.mirrors.mirror import _wait_for_comparison
 from raftmq.cli.saved_records import FileArchive
 from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination

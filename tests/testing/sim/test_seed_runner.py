@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from raftmq.cli.commands import sim as command
+from raftmq.cli.commands.testing import sim as command
 from raftmq.cli.main import build
 from raftmq.testing.sim import seed_runner
 from raftmq.testing.sim.seed_runner import Results, run_batch

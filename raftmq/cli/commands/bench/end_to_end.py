@@ -25,7 +25,7 @@ from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.cli.output import format_count
 from raftmq.client import Acks
 from raftmq.testing import statistics

@@ -19,7 +19,7 @@ from raftmq.cli.commands.bench import machine_baseline
 from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, bench_cluster
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import load

@@ -12,7 +12,7 @@ from raftmq.cli.commands.bench.load_processes import ControlChannel
 from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.result import Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.client import Acks
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing import statistics

@@ -20,7 +20,7 @@ from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
 from raftmq.cli.commands.bench.target_cluster import BenchCluster, check_record_count
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
 from raftmq.testing import statistics

@@ -25,7 +25,7 @@ from raftmq.cli.commands.bench.load_processes import ControlChannel
 from raftmq.cli.commands.bench.machine_baseline import MANY, Baselines
 from raftmq.cli.commands.bench.result import Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import format_count
 from raftmq.client import Acks

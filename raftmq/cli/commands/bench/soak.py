@@ -22,7 +22,7 @@ from raftmq.cli.commands.bench.machine_baseline import Baselines
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
-from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.commands.messages.produce import AcksName
 from raftmq.cli.duration_options import duration_option
 from raftmq.client import Acks
 from raftmq.testing import statistics

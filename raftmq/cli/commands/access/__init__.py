@@ -1,0 +1,1 @@
+"""The commands that manage users, permissions, quotas and certificates."""

@@ -1,0 +1,1 @@
+"""The commands that write, verify and restore backups."""

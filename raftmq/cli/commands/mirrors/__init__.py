@@ -1,0 +1,1 @@
+"""The commands that run mirrors, and fail over and back."""

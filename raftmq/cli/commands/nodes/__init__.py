@@ -1,0 +1,1 @@
+"""The commands that configure, start and stop nodes."""

@@ -1,0 +1,1 @@
+"""The commands that manage topics, queues, exchanges and groups."""

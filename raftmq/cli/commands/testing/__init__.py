@@ -1,0 +1,1 @@
+"""The commands that test raftmq and its clients under faults."""
