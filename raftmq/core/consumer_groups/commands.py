@@ -13,8 +13,9 @@ from typing import Any
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.consumer_groups.coordinator_machine import decode_command
 from raftmq.core.consumer_groups.types import Assignor, ClassicMembers, Member, Position, TopicMetadata, TopicPartition
-from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import groups_pb2, storage_pb2
 
 VERSION = 1
@@ -242,20 +243,9 @@ def encode(command: GroupsCommand) -> bytes:
 
 def decode(body: bytes, version: int) -> GroupsCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
-    if version not in _VERSIONS:
-        raise PoisonEntry(
-            f"a command of version {version}, but this node supports only up to {_VERSIONS[-1]} and must be upgraded"
-        )
-    try:
-        command = _read(parse_strictly(groups_pb2.GroupsCommand, body))
-    except ValueError as error:
-        raise PoisonEntry(f"a command that cannot be read: {error}") from None
-    if version != required_entry_version(command):
-        raise PoisonEntry(
-            f"a command whose content requires version {required_entry_version(command)}, but whose header says "
-            f"{version}"
-        )
-    return command
+    return decode_command(
+        lambda: _read(parse_strictly(groups_pb2.GroupsCommand, body)), version, _VERSIONS, required_entry_version
+    )
 
 
 def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:

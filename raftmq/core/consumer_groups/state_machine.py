@@ -1,26 +1,20 @@
-"""The state machine of a group coordinator, which derives consumer groups by applying its committed log in order.
-
-Unlike a partition's log, this one is not needed once it is applied, because the derived state contains all its effects.
-So every entry may be trimmed once no replica needs it for catching up.
-"""
+"""The state machine of a group coordinator, which derives consumer groups by applying its committed log in order."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from raftmq.common.ids import LogIndex, ProducerId, WallMs
+from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups import commands, state_codec
 from raftmq.core.consumer_groups.commands import Change
+from raftmq.core.consumer_groups.coordinator_machine import CoordinatorMachine
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.pending_offsets import EXPIRY_MS, ProducerEpoch
 from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
-from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison_entry_error
+from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownGroup, UnknownMember
-from raftmq.internal.v1 import storage_pb2
 
-APPLIED_KEY = b""
 GROUPS_MAX = 10_000
 """The maximum number of groups per coordinator. Every replica holds them in memory."""
 UNUSED_GROUP_MS = 7 * 86_400_000
@@ -31,11 +25,8 @@ Result = RaftmqError | list[RaftmqError | None] | None
 """The result of a change: an error, an error or None for each offset of a commit, or None for success."""
 
 
-class GroupsMachine(StateMachine):
-    """The state machine that holds the consumer groups of one group coordinator.
-
-    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
-    """
+class GroupsMachine(CoordinatorMachine):
+    """The state machine that holds the consumer groups of one group coordinator."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +38,6 @@ class GroupsMachine(StateMachine):
         self._dirty: set[str] = set()
         self._dirty_offsets: set[tuple[str, TopicPartition]] = set()
         self._dirty_producers: set[tuple[str, ProducerId]] = set()
-        self._taken_index = LogIndex(0)
 
     # -- rows ------------------------------------------------------------------------------------------------------
 
@@ -63,11 +53,7 @@ class GroupsMachine(StateMachine):
             elif kind is StateKind.PENDING_OFFSETS:
                 producers.append((key, value))
             else:
-                assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of consumer groups: {kind!r} {key!r}"
-                applied = parse_strictly(storage_pb2.AppliedRow, value)
-                self.applied_index = self._taken_index = LogIndex(applied.applied_index)
-                self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
-                self.raft_start = LogIndex(max(1, applied.raft_start))
+                self._restore_applied_row(kind, key, value)
         rest = offsets or producers
         assert self.applied_index > 0 or not (self.groups or rest), "consumer groups without an applied row"
         for key, value in offsets:
@@ -151,38 +137,22 @@ class GroupsMachine(StateMachine):
             *((StateKind.PENDING_OFFSETS, key, value) for key, value in sorted(producers)),
         ]
 
-    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
-        applied = storage_pb2.AppliedRow(
-            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
-        )
-        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
-
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
         """Apply a committed entry and return the result of each consumer group change in it. If it raises PoisonEntry,
         nothing changed.
         """
-        self._check_next_entry(entry)
-        if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison_entry_error(entry, "holds records, which are not allowed in a group coordinator's log")
-        command = None
-        if entry.kind is EntryKind.COMMAND:
-            try:
-                command = commands.decode(entry.inline, entry.version)
-            except PoisonEntry as error:
-                raise poison_entry_error(entry, f"holds {error}") from None
+        command = self._command_of(entry, commands.decode)
         # Nothing below can fail.
         self._forget_expired_producers(entry.log_tick)
         results: list[Result] = []
         match command:
             case commands.TrimRaftLog(index):
-                self.raft_start = max(self.raft_start, min(index, entry.index))
+                self._trim(index, entry)
             case commands.Changes(changes):
                 results = [self._apply_change(name, change, entry) for name, change in changes]
-        self.applied_index = entry.index
-        self.log_tick = entry.log_tick
-        self.wall_ms = WallMs(entry.wall_ms)
+        self._mark_applied(entry)
         return results
 
     def _apply_change(self, name: str, change: Change, entry: LogEntry) -> Result:

@@ -13,8 +13,9 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, ProducerId
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.consumer_groups.commands import topic_partition_from_proto, topic_partition_to_proto
+from raftmq.core.consumer_groups.coordinator_machine import decode_command
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
+from raftmq.core.records.state_machine import parse_strictly
 from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
 VERSION = 1
@@ -131,19 +132,12 @@ def encode(command: TransactionsCommand) -> bytes:
 
 def decode(body: bytes, version: int) -> TransactionsCommand:
     """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
-    if not VERSION <= version <= NUMBERED_VERSION:
-        raise PoisonEntry(
-            f"a command of version {version}, but this node supports only up to {NUMBERED_VERSION} and must be upgraded"
-        )
-    try:
-        command = _read(parse_strictly(transactions_pb2.TransactionsCommand, body))
-    except ValueError as error:
-        raise PoisonEntry(f"a command that cannot be read: {error}") from None
-    if version != format_version_of(command):
-        raise PoisonEntry(
-            f"a command whose content requires version {format_version_of(command)}, but whose header says {version}"
-        )
-    return command
+    return decode_command(
+        lambda: _read(parse_strictly(transactions_pb2.TransactionsCommand, body)),
+        version,
+        range(VERSION, NUMBERED_VERSION + 1),
+        format_version_of,
+    )
 
 
 def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:

@@ -1,24 +1,20 @@
-"""The state machine of a transaction coordinator, which applies its committed log in order.
-
-As with consumer groups, the log is not needed once it is applied, because the derived state contains all its effects.
-"""
+"""The state machine of a transaction coordinator, which applies its committed log in order."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftmq.common.ids import LogIndex, ProducerId, WallMs
+from raftmq.common.ids import ProducerId
 from raftmq.core.consumer_groups.commands import topic_partition_from_proto, topic_partition_to_proto
-from raftmq.core.raft.types import EntryKind
+from raftmq.core.consumer_groups.coordinator_machine import CoordinatorMachine
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, parse_strictly, poison_entry_error
+from raftmq.core.records.state_machine import StateKind, parse_strictly
 from raftmq.core.transactions import commands, transaction
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.transaction import End, EntryTimestamps, State, Transaction
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTransaction
-from raftmq.internal.v1 import storage_pb2, transactions_pb2
+from raftmq.internal.v1 import transactions_pb2
 
-APPLIED_KEY = b""
 IDS_MAX = 100_000
 """The maximum number of transactional ids per coordinator. Every replica holds them in memory."""
 
@@ -27,11 +23,8 @@ Result = RaftmqError | Transaction | None
 """The result of a change: an error, the new state of the id, or None if the id was forgotten."""
 
 
-class TransactionsMachine(StateMachine):
-    """The state machine that holds the transactional ids of one transaction coordinator.
-
-    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
-    """
+class TransactionsMachine(CoordinatorMachine):
+    """The state machine that holds the transactional ids of one transaction coordinator."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +33,6 @@ class TransactionsMachine(StateMachine):
         self.unsettled: dict[str, None] = {}
         """The ids whose transaction is open, or has participants that have not confirmed its outcome, oldest first."""
         self._dirty: set[str] = set()
-        self._taken_index = LogIndex(0)
 
     # -- rows ------------------------------------------------------------------------------------------------------
 
@@ -49,11 +41,7 @@ class TransactionsMachine(StateMachine):
             if kind is StateKind.TRANSACTION:
                 self._put(key.decode(), _decode_transaction(value))
                 continue
-            assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of transactions: {kind!r} {key!r}"
-            applied = parse_strictly(storage_pb2.AppliedRow, value)
-            self.applied_index = self._taken_index = LogIndex(applied.applied_index)
-            self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
-            self.raft_start = LogIndex(max(1, applied.raft_start))
+            self._restore_applied_row(kind, key, value)
         assert self.applied_index > 0 or not self.transactions, "transactions without an applied row"
         self._dirty.clear()
 
@@ -81,38 +69,22 @@ class TransactionsMachine(StateMachine):
             *((StateKind.TRANSACTION, key, _encode_transaction(stored)) for key, stored in rows),
         ]
 
-    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
-        applied = storage_pb2.AppliedRow(
-            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
-        )
-        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
-
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
         """Apply a committed entry and return the result of each transaction change in it. If it raises PoisonEntry,
         nothing changed.
         """
-        self._check_next_entry(entry)
-        if entry.kind is EntryKind.DATA or entry.base_offset:
-            raise poison_entry_error(entry, "holds records, which are not allowed in a transaction coordinator's log")
-        command = None
-        if entry.kind is EntryKind.COMMAND:
-            try:
-                command = commands.decode(entry.inline, entry.version)
-            except PoisonEntry as error:
-                raise poison_entry_error(entry, f"holds {error}") from None
+        command = self._command_of(entry, commands.decode)
         # Nothing below can fail.
         results: list[Result] = []
         now = EntryTimestamps(entry.log_tick, entry.wall_ms)
         match command:
             case commands.TrimLog(index):
-                self.raft_start = max(self.raft_start, min(index, entry.index))
+                self._trim(index, entry)
             case commands.Changes(changes):
                 results = [self._apply_change(name, change, now) for name, change in changes]
-        self.applied_index = entry.index
-        self.log_tick = entry.log_tick
-        self.wall_ms = WallMs(entry.wall_ms)
+        self._mark_applied(entry)
         return results
 
     def decide(self, name: str, change: Change, now: EntryTimestamps) -> Transaction | None:
