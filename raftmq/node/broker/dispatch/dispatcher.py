@@ -290,17 +290,13 @@ class CallDispatcher:
     async def _forward_to(
         self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext, group: GroupId | None = None
     ) -> bytes:
-        def forward() -> Awaitable[bytes]:
-            return self._forwarder(
-                node, method.path, body, context.cap_to_remaining(context.remaining_ms), context.caller
-            )
+        def forward(path: str, request: bytes) -> Awaitable[bytes]:
+            return self._forwarder(node, path, request, context.cap_to_remaining(context.remaining_ms), context.caller)
 
         try:
             if method.fetches:
-                return await self._forwarded_responses.receive(
-                    (method.path, group), forward, is_repeatable=method.reads
-                )
-            return await forward()
+                return await self._forwarded_responses.receive((method.path, group), forward, method, body)
+            return await forward(method.path, body)
         except RaftmqError as error:
             if method.reads:
                 error.outcome = Outcome.NOT_APPLIED
