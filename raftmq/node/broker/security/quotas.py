@@ -230,7 +230,7 @@ class Quotas:
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
         quotas = self._controller.image.quotas
-        return quotas.get(client) or next(filter(None, map(quotas.get, (*_legacy_client_names(client), DEFAULT))), None)
+        return quotas.get(client) or next(filter(None, map(quotas.get, (*_other_names(client), DEFAULT))), None)
 
     def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, QuotaTokenBucket]:
         """Return the client's buckets. Setting its quota, even to the same values, resets them and clears any debt."""
@@ -313,12 +313,12 @@ def client_name_for_host(host: str) -> str:
     return f"@{peer_host(host)}"
 
 
-def _legacy_client_names(client: str) -> tuple[str, ...]:
-    """Return the names under which older releases stored the quota of a client that is known only by IP address."""
+def _other_names(client: str) -> tuple[str, ...]:
+    """Return the names that users type, or older releases stored, for a client that is known only by IP address."""
     if not client.startswith(("@ipv4:", "@ipv6:")):
         return ()
     host = client[len("@ipv4:") :].removeprefix("%5B").removesuffix("%5D")
-    return f"@{host}", f"@ipv4:{host}"
+    return host, f"@{host}", f"@ipv4:{host}"
 
 
 def _quotas_checked_for(method: AnyRpc) -> tuple[str, ...]:

@@ -117,6 +117,13 @@ def test_request_larger_than_the_quota_passes_and_is_charged_afterwards() -> Non
     setting.quotas.admit("app", FETCH, 10)
 
 
+@pytest.mark.parametrize(("name", "client"), [("10.0.0.7", "@ipv4:10.0.0.7"), ("::1", "@ipv6:%5B::1%5D")])
+def test_quota_of_a_plain_address_limits_the_clients_of_that_host(name: str, client: str) -> None:
+    setting = QuotaFixture(ClientQuotaSet(name, produce_bytes_per_s=3_000))
+    setting.quotas.admit(client, PRODUCE, 11_000)
+    assert setting.refused(client, PRODUCE).metadata["quota"] == "produce_bytes_per_s"
+
+
 def test_fetched_bytes_throttle_the_next_fetch() -> None:
     setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=3_000))
     setting.quotas.admit("app", FETCH, 10)
