@@ -225,8 +225,9 @@ class Limits(Model):
     max_message_bytes: Annotated[int, Field(ge=64 * KIB, le=MESSAGE_BYTES_MAX)] = 16 * MIB
     """The largest gRPC request or AMQP message."""
     kafka_request_bytes: Annotated[int, Field(ge=64 * KIB, lt=2**31)] = 100 * MIB
-    """The largest request of a Kafka client, by default as in Kafka. A larger produce request fails with
-    `MESSAGE_TOO_LARGE`, and any other closes its connection."""
+    """The largest request of a Kafka client, by default as in Kafka. A node also limits it to a sixteenth of its
+    memory, but not below 9 MiB. A larger produce request fails with `MESSAGE_TOO_LARGE`, and any other closes its
+    connection."""
     memory_bytes: Annotated[int, Field(ge=0)] = 0
     """The memory of a node's process. Reads get smaller or wait to stay within it, and requests that cannot wait fail
     with `MEMORY_PRESSURE`. With 0, the limit is that of the node's cgroup, or else the machine's memory."""

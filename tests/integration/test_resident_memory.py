@@ -16,6 +16,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config.models import Limits
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.integration.clusters import configuration, end
 from tests.protocols.amqp.client import connected
@@ -130,6 +131,15 @@ async def test_grpc_streams_that_are_never_read_do_not_stop_a_healthy_consumer(n
         async with client.consumer("backlog", start="earliest", until="high_watermark") as consumer:
             assert len([record async for record in consumer]) == 30
     assert "stalled connection closed" in node.log_tail(1, 100)
+
+
+async def test_kafka_request_that_the_memory_limit_cannot_hold_is_rejected_unread(node):
+    async with raftmq.connect(node.bootstrap) as client, connect(kafka_address(node)) as kafka:
+        await client.admin.create_topic("scans", partitions=1)
+        data = [{"name": "scans", "partition_data": [{"index": 0, "records": bytes(95 * MIB)}]}]
+        response = await kafka.call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
+    assert response.responses[0].partition_responses[0].error_code == ErrorCode.MESSAGE_TOO_LARGE
+    assert peak_bytes(node) < LIMIT
 
 
 LOADS = (fan_out, decompress, flood, freeze_readers)

@@ -39,6 +39,10 @@ from raftmq.protocols.sasl import OAUTHBEARER
 
 _log = structlog.get_logger(__name__)
 
+REQUEST_SHARE = 16
+"""A request may take the memory limit divided by this, because handling it makes up to five copies."""
+REQUEST_BYTES_MIN = 9 * 1024 * 1024
+"""The memory limit always allows this size, which has room for the largest batch."""
 IN_FLIGHT_MAX = 128
 """The maximum number of requests per connection whose responses are unsent. Reading pauses at this limit."""
 TOKEN_REQUEST_BYTES_MAX = 512 * 1024
@@ -123,7 +127,7 @@ class KafkaServer(FrontEnd):
 
     def request_bytes_max(self, session: KafkaSession) -> int:
         if session.is_admitted:
-            return self._max_request_bytes
+            return min(self._max_request_bytes, max(self.budget.capacity // REQUEST_SHARE, REQUEST_BYTES_MIN))
         return TOKEN_REQUEST_BYTES_MAX if session.mechanism == OAUTHBEARER else UNAUTHENTICATED_BYTES
 
 
@@ -201,7 +205,7 @@ class _Connection:
                 if not self._session.is_admitted:
                     raise
                 request = await skim_produce(self._frame_reader.read_some, error.size)
-                reason = f"{error} (the setting limits.kafka_request_bytes)"
+                reason = f"{error} (limits.kafka_request_bytes, or a sixteenth of the node's memory)"
                 await self._queue_response(asyncio.create_task(reject_oversized_produce(request, reason)))
 
     async def _read_requests(self) -> None:

@@ -148,7 +148,11 @@ def _limits() -> dict[str, list[Row]]:
             ("Delivery tokens in an `Ack`", f"{TOKENS_MAX:,}"),
         ],
         "Kafka": [
-            ("Size of a request", _size(limits.kafka_request_bytes), "`limits.kafka_request_bytes`"),
+            (
+                "Size of a request",
+                f"{_size(limits.kafka_request_bytes)}, or a sixteenth of the memory limit if that is less",
+                "`limits.kafka_request_bytes`",
+            ),
             ("Share groups", f"{share_groups.SHARE_GROUPS_MAX:,}"),
             ("Size of a share group", f"{SHARE_MEMBERS_MAX:,} members and {share_groups.TOPICS_MAX:,} topics"),
         ],
