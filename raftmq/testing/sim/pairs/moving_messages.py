@@ -70,9 +70,12 @@ class MovingMessages:
         return any(histories.for_group(topics[name].partitions[0].group).given_up for name in _QUEUES)
 
     async def describe_missing(self, task: ClientTask) -> str:
-        """Receive what is ready, and describe the messages that have not been received so far."""
+        """Receive what is ready, and describe the messages that have not been found so far."""
         for topic in ("jobs", "mails", "failed"):
             messages = await task.client.queues.receive(topic, GROUP, 100)
             self._found.update(message.value or b"" for message in messages)
+        # A move back that the backup has interrupted keeps its lease for a minute.
+        leased, _ = await task.client.queues.peek("failed", GROUP, 0, "leased")
+        self._found.update(message.value or b"" for message in leased)
         missing = [value for values in _VALUES.values() for value in values if value not in self._found]
         return f"the backup lacks the moving messages {missing}" if missing else ""
