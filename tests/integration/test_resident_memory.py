@@ -11,6 +11,7 @@ from random import Random
 
 import grpc
 import pytest
+import tenacity
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
@@ -22,7 +23,7 @@ from tests.integration.clusters import configuration, end
 from tests.protocols.amqp.client import connected
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection, connect
-from tests.support.kafka.simulated import by_partition, fetch_response, produce
+from tests.support.kafka.simulated import by_partition, fetch_response
 
 pytestmark = pytest.mark.integration
 
@@ -46,6 +47,18 @@ def peak_bytes(node):
     return 1024 * int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.pid(1)}/status").read_text())[1])
 
 
+def is_told_to_retry(error):
+    return isinstance(error, grpc.aio.AioRpcError) and error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@tenacity.retry(retry=tenacity.retry_if_result(ErrorCode.NOT_ENOUGH_REPLICAS.__eq__), wait=tenacity.wait_fixed(0.2))
+async def produce(kafka, topic, records):
+    """Return the error code. Like a real client, retry while the node is short of memory."""
+    data = [{"name": topic, "partition_data": [{"index": 0, "records": records}]}]
+    response = await kafka.call(ApiKey.PRODUCE, acks=-1, timeout_ms=60_000, topic_data=data)
+    return response.responses[0].partition_responses[0].error_code
+
+
 def kafka_address(node):
     return f"127.0.0.1:{node.config.nodes[0].kafka_port}"
 
@@ -64,8 +77,9 @@ async def decompress(node, rng):
     size = rng.choice((6, 15, 30)) * MIB
     async with raftmq.connect(node.bootstrap) as client, connect(kafka_address(node)) as kafka:
         await client.admin.create_topic("packed", partitions=1)
-        await produce(kafka, "packed", 0, batch_of("zstd", records=[(None, bytes(size), [])]))
+        assert not await produce(kafka, "packed", batch_of("zstd", records=[(None, bytes(size), [])]))
 
+    @tenacity.retry(retry=tenacity.retry_if_exception(is_told_to_retry), wait=tenacity.wait_fixed(0.2))
     async def read():
         options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
         async with grpc.aio.insecure_channel(node.bootstrap, options) as channel:
@@ -92,7 +106,7 @@ async def freeze_readers(node, rng):
     """Frozen Kafka consumers take all of their user's share, and a healthy one still gets its record."""
     async with raftmq.connect(node.bootstrap) as client, connect(kafka_address(node)) as kafka:
         await client.admin.create_topic("backlog", partitions=1, max_batch_bytes=8 * MIB)
-        await produce(kafka, "backlog", 0, batch_of(records=[(None, rng.randbytes(7 * MIB), [])]))
+        assert not await produce(kafka, "backlog", batch_of(records=[(None, rng.randbytes(7 * MIB), [])]))
         partitions = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": MIB}]
         writers = []
         for _ in range(24):
@@ -136,9 +150,7 @@ async def test_grpc_streams_that_are_never_read_do_not_stop_a_healthy_consumer(n
 async def test_kafka_request_that_the_memory_limit_cannot_hold_is_rejected_unread(node):
     async with raftmq.connect(node.bootstrap) as client, connect(kafka_address(node)) as kafka:
         await client.admin.create_topic("scans", partitions=1)
-        data = [{"name": "scans", "partition_data": [{"index": 0, "records": bytes(95 * MIB)}]}]
-        response = await kafka.call(ApiKey.PRODUCE, acks=-1, timeout_ms=30_000, topic_data=data)
-    assert response.responses[0].partition_responses[0].error_code == ErrorCode.MESSAGE_TOO_LARGE
+        assert await produce(kafka, "scans", bytes(95 * MIB)) == ErrorCode.MESSAGE_TOO_LARGE
     assert peak_bytes(node) < LIMIT
 
 

@@ -83,6 +83,10 @@ ADVICE = {
         "The port was closed while this node was cut off. The node is unready, and retries every second. Stop the "
         "program that has taken the port, or restore this machine's address."
     ),
+    "stalled connection closed": (
+        "The client stopped in the middle of a transfer while others waited for memory. Its unacknowledged messages "
+        "are delivered again. Find out why it froze, or raise limits.memory_bytes."
+    ),
     "connection rejected": (
         "The listener is at its connection limit, and rejects new clients. Look for a client that leaks connections, "
         "or raise the node's limit of open files (ulimit -n), from which the limit is derived."

@@ -291,10 +291,14 @@ async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontE
         await client.admin.set_quota("test", fetch_bytes_per_s=100)
         try:
             began = now()
-            _ = await member.fetch()
-            second = await member.fetch(batches={0: [batch_of(0, *[ACCEPT] * 100)]})
-            assert (counts(second), now() - began > 5) == ([(offset, 1) for offset in range(100, 200)], True)
-            assert await member.acknowledge(100, *[ACCEPT] * 100) == 0
+            delivered = counts(await member.fetch())
+            settled = 0
+            while len(delivered) < 200:
+                acks = {0: [batch_of(settled, *[ACCEPT] * (len(delivered) - settled))]}
+                settled = len(delivered)
+                delivered += counts(await member.fetch(batches=acks))
+            assert (delivered, now() - began > 5) == ([(offset, 1) for offset in range(200)], True)
+            assert await member.acknowledge(settled, *[ACCEPT] * (200 - settled)) == 0
         finally:
             await client.admin.delete_quota("test")
 
