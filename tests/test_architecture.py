@@ -215,7 +215,7 @@ def test_main_guard_is_the_last_statement_of_its_module(found: dict[Any, dict[st
 
 def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -> None:
     """A module that nobody imports is dead, or was forgotten."""
-    used = set[str]().union(*found[imported_names].values())
+    used = set(map(module_of, VERBS)).union(*found[imported_names].values())
     entry_points = {
         "raftmq",
         "raftmq.__main__",
@@ -227,7 +227,6 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq.testing.chaos.workloads.worker_process",
         "raftmq.testing.conformance.program",
     }
-    entry_points |= set(map(module_of, VERBS))
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in modules()}
     packages_of = {".".join(target.split(".")[:depth]) for target in used for depth in range(1, target.count(".") + 1)}
     unused = names - used - packages_of - entry_points

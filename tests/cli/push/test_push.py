@@ -35,6 +35,7 @@ def message(**changes: object) -> Any:
     return SimpleNamespace(**fields | {"key": None, "value": b"v", "headers": ()} | changes)
 
 
+@pytest.mark.quick
 def test_webhook_id_is_the_same_on_retry_and_differs_for_another_offset_key_or_value() -> None:
     assert webhook_id(message(attempt=2, append_time_ms=5_999)) == webhook_id(message())
     changes = {
@@ -49,6 +50,7 @@ def test_webhook_id_is_the_same_on_retry_and_differs_for_another_offset_key_or_v
     assert len({webhook_id(message()), *(webhook_id(message(**{name: new})) for name, new in changes.items())}) == 8
 
 
+@pytest.mark.quick
 def test_webhook_id_is_stable_across_releases() -> None:
     assert webhook_id(message(key=b"k")) == "msg_c1908fd0e5313eb2a785d3290a67bee1"
 

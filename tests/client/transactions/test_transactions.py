@@ -17,6 +17,7 @@ from tests.support.errors import field
 pytestmark = pytest.mark.extended
 
 
+@pytest.mark.quick
 async def test_transactional_records_become_visible_at_commit(cluster: Cluster, client: Client) -> None:
     bills = cluster.create("bills", partitions=1)
     mails = cluster.create("mails", partitions=1)
