@@ -319,7 +319,8 @@ class MemoryBudget:
             if transfer is None or flow is None or reservation.size <= SMALL_BYTES:
                 continue
             if held[reservation.key] >= least_held.get(reservation.key[1], sys.maxsize) and transfer.is_stalled(flow):
-                _log.warning("stalled connection closed", **flow.client._asdict(), held_bytes=reservation.size)
+                if transfer.closes_connection:
+                    _log.warning("stalled connection closed", **flow.client._asdict(), held_bytes=reservation.size)
                 reservation.transfer = None
                 transfer.close()
 

@@ -14,12 +14,16 @@ class Transfer:
     """The bytes of a reservation on their way from or to a client.
 
     `position` returns how far they have got, or None while the node is not waiting for the client. It is called only
-    while others wait for memory, so a transfer costs nothing otherwise. `close` ends the connection.
+    while others wait for memory, so a transfer costs nothing otherwise. `close` frees the bytes, usually by ending
+    the connection.
     """
 
-    __slots__ = ("_checked_s", "_last_position", "_position", "_unchanged_since_s", "close")
+    __slots__ = ("_checked_s", "_last_position", "_position", "_unchanged_since_s", "close", "closes_connection")
 
-    def __init__(self, position: Callable[[], int | None], close: Callable[[], None]) -> None:
+    def __init__(
+        self, position: Callable[[], int | None], close: Callable[[], None], *, closes_connection: bool = True
+    ) -> None:
+        self.closes_connection = closes_connection
         self.close = close
         self._position = position
         self._last_position: int | None = None

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple
 from raftmq.common.ids import GroupId, Offset
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.memory_budget import Reservation
+from raftmq.node.scheduling.transfers import Transfer
 from raftmq.protocols.kafka.fetch.fetch_encoding import EncodedPartitionRead
 
 READS_MAX = 64
 BYTES_MAX = 32 * 1024 * 1024
 """The limits for the uncollected reads of one connection. A read counts with the bytes that it asked for."""
 KEPT_S = 30.0
-"""How long the result of a read waits to be collected."""
+"""How long the result of a read waits to be collected, unless others need its memory."""
 SLOW_S = 0.1
 """A read that takes longer is slow."""
 
@@ -83,6 +84,7 @@ class BackgroundReads:
             return
         read.is_slow = task.get_loop().time() - read.began_s > SLOW_S
         read.expiry = task.get_loop().call_later(KEPT_S, self.drop, key)
+        read.memory.transfer = Transfer(lambda: 0, partial(self.drop, key), closes_connection=False)
         if read.notify is not None:
             read.notify()
 
@@ -91,6 +93,7 @@ class BackgroundReads:
         read = self._reads.pop(key)
         self._bytes -= read.max_bytes
         read.memory.release()
+        read.memory.transfer = None
         read.task.cancel()
         if read.expiry is not None:
             read.expiry.cancel()

@@ -16,6 +16,7 @@ import pytest
 from raftmq.common.ids import GroupId, Offset, Term
 from raftmq.core.records.kafka_batch import split_batches
 from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds
+from raftmq.node.scheduling import memory_budget
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.protocols.kafka.fetch import fetch_reads
@@ -245,7 +246,7 @@ def test_pipelined_fetches_yield_to_the_event_loop(cluster: FrontEndCluster, mon
     cluster.run(scenario())
 
 
-@pytest.mark.parametrize("ending", ["seek", "silence", "disconnect"])
+@pytest.mark.parametrize("ending", ["seek", "silence", "disconnect", "others wait"])
 def test_abandoned_fetch_read_releases_its_memory(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -263,6 +264,12 @@ def test_abandoned_fetch_read_releases_its_memory(
                 assert count((await fetch(kafka, topic, {0: 1}))[0]) == 0
             elif ending == "disconnect":
                 client.writer.close()
+            elif ending == "others wait":
+                monkeypatch.setattr(memory_budget, "SMALL_BYTES", 0)
+                monkeypatch.setitem(budget.ceilings, Purpose.RESPONSES, len(LARGE))
+                monkeypatch.setattr(budget, "capacity", 1_000_000)
+                with Reservation(budget, Purpose.RESPONSES) as memory:
+                    await asyncio.wait_for(memory.acquire(len(LARGE)), fetch_reads.KEPT_S / 3)
             await asyncio.sleep(fetch_reads.KEPT_S if ending == "silence" else 1)
             assert budget.used_bytes == 0
 
