@@ -47,7 +47,7 @@ def describe_port_owner(port: int) -> str | None:
 def command_line(pid: int) -> str:
     """Return a process's command line with spaces between the arguments, or "" if it cannot be read."""
     try:
-        return " ".join(psutil.Process(pid).cmdline())
+        return " ".join(psutil.Process(pid).cmdline()).strip()
     except psutil.Error:
         return ""
 
