@@ -19,7 +19,7 @@ pytestmark = pytest.mark.extended
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 INSTALL = ("install", "--no-index", "--no-deps", "--no-compile")
 DESCRIBE = """
-import importlib, raftmq.errors, raftmq.ids
+import importlib, raftmq.errors, raftmq.common.ids
 try:
     importlib.import_module("raftmq.node")
 except ModuleNotFoundError:

@@ -171,7 +171,7 @@ async def test_an_unauthenticated_client_is_limited_to_small_requests() -> None:
 async def test_announced_request_size_reserves_no_memory_before_the_bytes_arrive() -> None:
     budget = MemoryBudget(100 * MIB)
     async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
-        writer.write(request(1, b"") + struct.pack(">i", 10 * MIB) + bytes(4_096))
+        writer.write(request(1, b"") + struct.pack(">i", 8 * MIB) + bytes(4_096))
         await frame(reader)
         while not budget.used_bytes:  # noqa: ASYNC110
             await asyncio.sleep(0)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 
 import raftmq
@@ -73,7 +74,8 @@ def _with_ctrl_c(call: Callable[[], Any], moment: int) -> Any:
         nonlocal moment
         if event in ("call", "c_return") and frame.f_code.co_filename.startswith(CLIENT_SOURCE):
             moment -= 1
-            if moment < 0:
+            # Python discards an exception in a finalizer, which the garbage collector may run at any moment.
+            if moment < 0 and all(caller.f_code.co_name != "__del__" for caller, _ in walk_stack(frame)):
                 raise KeyboardInterrupt
 
     sys.setprofile(count_down)
