@@ -69,12 +69,7 @@ class Result:
 
 
 async def apply_resources(
-    call: Call,
-    resources: Sequence[Resource],
-    cluster_version: int,
-    *,
-    dry_run: bool = False,
-    applied: Container[str] = (),
+    call: Call, resources: Sequence[Resource], *, dry_run: bool = False, applied: Container[str] = ()
 ) -> list[Result]:
     """Create the missing resources, and return a result for each resource.
 
@@ -104,7 +99,7 @@ async def apply_resources(
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
             else:
-                result = await _create_resource(call, resource, cluster_version)
+                result = await _create_resource(call, resource)
             if kind == "topic" and result.state is ResourceState.CREATED:
                 new_topics.add(name)
         if (
@@ -134,7 +129,7 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
     if kind == "policy" and any(
         other[0] == "topic" and VirtualHost(str(name)).contains(str(other[1])) for other in inventory
     ):
-        change.set_policy.CopyFrom(resource.request(0))
+        change.set_policy.CopyFrom(resource.request())
     elif kind == "group" and ("topic", name) in inventory and resource.settings.get("retention", "log") != "log":
         settings = QUEUE_GROUP_SETTINGS.format_assignments(resource.settings)
         change.create_queue_group.CopyFrom(
@@ -158,10 +153,10 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
     return None
 
 
-async def _create_resource(call: Call, resource: Resource, cluster_version: int) -> Result:
+async def _create_resource(call: Call, resource: Resource) -> Result:
     try:
         try:
-            await call(resource.method, await asyncio.to_thread(resource.request, cluster_version))
+            await call(resource.method, await asyncio.to_thread(resource.request))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
             result = _compare_with_existing(resource, await _list_existing_resources(call, [resource]))

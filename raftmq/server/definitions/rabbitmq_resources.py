@@ -21,7 +21,6 @@ from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
-from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
@@ -34,6 +33,7 @@ from raftmq.server.definitions.resource_loader import (
     exchange_settings,
     load_resources,
     policy_settings,
+    queue_resource,
     vhost_resources,
 )
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
@@ -95,12 +95,7 @@ def _topology_resources(plan: Plan) -> Iterator[Resource]:
         )
     plan.undo_policy_effects()
     for key, queue in plan.queues.items():
-        create = partial(
-            create_topic_request, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments)
-        )
-        yield Resource(
-            f"queue {key}", ("topic", key), rpc_methods.CREATE_TOPIC, create, {"amqp_settings": queue.declared.label}
-        )
+        yield queue_resource(key, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments))
     for key, exchange in plan.exchanges.items():
         kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
         declaration = exchanges_pb2.DeclareExchangeRequest(
@@ -176,8 +171,6 @@ def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
             )
 
 
-def _build_set_user_request(
-    name: str, make_verifiers: Callable[[], tuple[Verifier, ...]], _cluster_version: int
-) -> access_pb2.SetUserRequest:
+def _build_set_user_request(name: str, make_verifiers: Callable[[], tuple[Verifier, ...]]) -> access_pb2.SetUserRequest:
     verifiers = [access_pb2.ScramVerifier(**asdict(verifier)) for verifier in make_verifiers()]
     return access_pb2.SetUserRequest(name=name, verifiers=verifiers)

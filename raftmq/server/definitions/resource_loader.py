@@ -19,11 +19,12 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import Value
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
-from raftmq.protocols.amqp.declarations import to_broker_name
+from raftmq.protocols.amqp.declarations import Declaration, to_broker_name
 from raftmq.protocols.amqp.topology import create_topic_request
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.file_schema import (
@@ -49,9 +50,9 @@ class Resource:
     """The kind and the name, for users."""
     identity: Identity
     method: AnyMethod
-    request: Callable[[int], Any] = field(repr=False)
-    """Builds the request that creates the resource, for a cluster version. Hashing a password takes long, so this is
-    called only if the resource is missing."""
+    request: Callable[[], Any] = field(repr=False)
+    """Builds the request that creates the resource. Hashing a password takes long, so this is called only if the
+    resource is missing."""
     settings: Mapping[str, Value] = field(default_factory=dict)
     """The settings that the file states. Only these are compared with an existing resource."""
     conflict: Callable[[Collection[Identity]], str] | None = None
@@ -111,11 +112,8 @@ def load_resources(file: Path) -> list[Resource]:
     return resources
 
 
-def constant_request_factory(request: object) -> Callable[[int], Any]:
-    """Return a function that takes the cluster version and always returns `request`, for a resource whose creation does
-    not depend on that version.
-    """
-    return lambda _cluster_version: request
+def constant_request_factory(request: object) -> Callable[[], Any]:
+    return lambda: request
 
 
 def _sort_by_dependencies(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
@@ -154,7 +152,7 @@ def _user_resources(name: str, user: UserDefinition) -> Iterator[Resource]:
     )
 
 
-def _build_set_user_request(name: str, password: str, _cluster_version: int) -> access_pb2.SetUserRequest:
+def _build_set_user_request(name: str, password: str) -> access_pb2.SetUserRequest:
     request = access_pb2.SetUserRequest(name=name)
     for verifier in make_verifiers(password):
         request.verifiers.add(**asdict(verifier))
@@ -177,8 +175,8 @@ def with_only_acls(resource: Resource, parts: Collection[Identity]) -> Resource:
     def kept(rule: Rule, effect: str) -> int:
         return sum(bit for bit in Operation if ("acl", rule.key, effect, *operation_names(bit)) in wanted)
 
-    def build_request(cluster_version: int) -> rules_pb2.AddRulesRequest:
-        rules = (rule_from_proto(message, "acl") for message in resource.request(cluster_version).rules)
+    def build_request() -> rules_pb2.AddRulesRequest:
+        rules = (rule_from_proto(message, "acl") for message in resource.request().rules)
         narrowed = (replace(rule, allow=kept(rule, "allow"), deny=kept(rule, "deny")) for rule in rules)
         return rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule) for rule in narrowed if rule.allow | rule.deny])
 
@@ -252,15 +250,14 @@ def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bo
         raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := to_broker_name(name))
     declared = declarations.parse_queue_declaration(name, True, False, False, dict(queue.arguments))
-    declared = declarations.with_default_queue_type(declared, default_type)
+    yield queue_resource(name, key, declarations.with_default_queue_type(declared, default_type))
+
+
+def queue_resource(name: str, key: str, declared: Declaration) -> Resource:
+    """Return a durable queue or a stream that is reported as `name`, and stored as the topic `key`."""
+    request = partial(create_topic_request, key, declared, CLUSTER_VERSION)
     settings = {"amqp_settings": declared.label}
-    yield Resource(
-        f"queue {name}",
-        ("topic", key),
-        rpc_methods.CREATE_TOPIC,
-        partial(create_topic_request, key, declared),
-        settings,
-    )
+    return Resource(f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, request, settings)
 
 
 def _topic_resources(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:

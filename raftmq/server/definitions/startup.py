@@ -43,9 +43,8 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
         while not (controller.is_current() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
             await asyncio.sleep(PAUSE_FIRST_S)
         try:
-            image = controller.image
             results = await apply_resources(
-                partial(context.call, retry=True), resources, image.cluster_version, applied=image.applied_definitions
+                partial(context.call, retry=True), resources, applied=controller.image.applied_definitions
             )
             _log_results(results)
             unrecorded += [

@@ -24,7 +24,7 @@ DEFAULT_ADMINISTRATOR = "admin"
 async def import_access(client: Client, plan: AccessPlan, result: ImportResult, *, dry_run: bool) -> None:
     """Create the RabbitMQ users and permissions in `plan`, and count them in `result`. Raises RaftmqError.
 
-    If the caller may not manage users, or the cluster is too old or too full, that is reported in the plan's omissions,
+    If the caller may not manage users, or the cluster is too full, that is reported in the plan's omissions,
     so that the queues and exchanges can still be imported.
     """
     try:

@@ -12,7 +12,7 @@ from raftmq.client import Client
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.policies import validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM
-from raftmq.errors import InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented
+from raftmq.errors import InvalidArgument, PermissionDenied, PreconditionFailed
 from raftmq.server.definitions.rabbitmq.import_plan import Plan
 
 ONLY_IMPORTED = "they apply only to the imported queues and exchanges, and not to those declared later"
@@ -20,12 +20,7 @@ ONLY_IMPORTED = "they apply only to the imported queues and exchanges, and not t
 
 async def deletes_messages(client: Client, **change: Any) -> bool:
     """Return whether a change may delete existing messages. `change` is as for ``Plans.make``."""
-    try:
-        plan = await client.plans.make(**change)
-    except InvalidArgument as error:
-        if error.field != "change":
-            raise
-        return True  # the node runs an earlier release, which cannot tell
+    plan = await client.plans.make(**change)
     return plan.loses_data and plan.removed_records != 0
 
 
@@ -77,7 +72,7 @@ async def import_policies(
                 priority=policy.priority,
                 operator=policy.is_operator,
             )
-    except (InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
+    except (InvalidArgument, PermissionDenied, PreconditionFailed) as error:
         plan.changed.add("policies", f"{ONLY_IMPORTED}: {error.message}", *(policy.name for policy in plan.policies))
         return
     plan.undo_policy_effects()

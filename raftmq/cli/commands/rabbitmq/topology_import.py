@@ -22,18 +22,8 @@ from raftmq.client.admin.topics import NewTopic
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
 from raftmq.core.metadata.policy_definitions import ALTERNATE_EXCHANGE, CLASSIC
-from raftmq.errors import (
-    AlreadyExists,
-    ClusterTooOld,
-    InvalidArgument,
-    Outcome,
-    PermissionDenied,
-    PreconditionFailed,
-    RaftmqError,
-    Unimplemented,
-)
+from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PermissionDenied, PreconditionFailed, RaftmqError
 from raftmq.health.types import TopicDescription
 from raftmq.protocols.amqp.declarations import (
     EXCHANGE_TYPES,
@@ -124,7 +114,7 @@ class _TopologyImporter:
         )
         existing_exchanges = self._existing_topology.exchanges
         present = {key: existing_exchanges[key] for key in self._plan.exchanges if key in existing_exchanges}
-        # Create queues first, so that a cluster that is too full or too old for them fails before any binding exists.
+        # Create queues first, so that a cluster that is too full for them fails before any binding exists.
         await self._import_queues(can_validate=not is_new_vhost)
         await self._import_exchanges(present)
         await self._import_bindings(present)
@@ -136,7 +126,7 @@ class _TopologyImporter:
         plan = self._plan
         try:
             await self._apply_changes([partial(self._client.admin.create_virtual_host, plan.vhost.name)])
-        except (AlreadyExists, InvalidArgument, PermissionDenied, PreconditionFailed, Unimplemented) as error:
+        except (AlreadyExists, InvalidArgument, PermissionDenied, PreconditionFailed) as error:
             plan.left_out.add("virtual hosts", error.message, "everything")
             self._outcome.missing_vhosts += bool(plan.queues or plan.exchanges)
             return False
@@ -157,7 +147,7 @@ class _TopologyImporter:
             await self._apply_changes(
                 [partial(self._client.admin.alter_virtual_host, plan.vhost.name, default_queue_type=wanted)]
             )
-        except (PermissionDenied, PreconditionFailed, Unimplemented) as error:
+        except (PermissionDenied, PreconditionFailed) as error:
             plan.left_out.add("default queue types", error.message, wanted)
 
     async def _apply_changes(self, changes: list[Change]) -> None:
@@ -194,10 +184,7 @@ class _TopologyImporter:
         outcome.made["queues"] += len(new)
         if self._dry_run and not can_validate:
             return
-        try:
-            await self._create_topics([_new_topic(key, queue, CLUSTER_VERSION) for key, queue in new.items()])
-        except ClusterTooOld:
-            await self._create_topics([_new_topic(key, queue, LARGE_BATCHES - 1) for key, queue in new.items()])
+        await self._create_topics([_new_topic(key, queue) for key, queue in new.items()])
         await self._apply_changes(changes)
 
     async def _create_topics(self, topics: list[NewTopic]) -> None:
@@ -331,9 +318,9 @@ class _TopologyImporter:
         )
 
 
-def _new_topic(key: str, queue: Queue, cluster_version: int) -> NewTopic:
+def _new_topic(key: str, queue: Queue) -> NewTopic:
     settings: dict[str, Any] = {
-        "max_batch_bytes": batch_bytes_max(cluster_version),
+        "max_batch_bytes": TOPIC_SETTINGS["max_batch_bytes"].high,
         "amqp_settings": queue.declared.label,
     }
     if queue.declared.is_stream:

@@ -14,7 +14,6 @@ from raftmq.cli import output
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
-from raftmq.errors import Unimplemented
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 
 
@@ -43,10 +42,7 @@ def select_vhosts(definitions: Definitions, vhost: str | None, into: str | None)
 
 async def default_queue_types(client: Client) -> dict[VirtualHost, str]:
     """Return the default queue type of each virtual host that the caller may see, or "" if it was never set."""
-    try:
-        return {VirtualHost(vhost.name): vhost.default_queue_type for vhost in await client.admin.list_virtual_hosts()}
-    except Unimplemented:
-        return {DEFAULT_VHOST: ""}
+    return {VirtualHost(vhost.name): vhost.default_queue_type for vhost in await client.admin.list_virtual_hosts()}
 
 
 async def existing_vhosts(client: Client) -> set[VirtualHost]:

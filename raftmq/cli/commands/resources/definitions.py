@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,12 +13,8 @@ from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client.net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.common.rpc import AnyMethod
-from raftmq.common.rpc_methods import DESCRIBE_CLUSTER
-from raftmq.core.metadata.feature_gates import NEW_CLUSTER
-from raftmq.errors import PermissionDenied
 from raftmq.server.definitions.apply import ResourceState, apply_resources
 from raftmq.server.definitions.resource_loader import load_resources
-from raftmq.v1 import cluster_pb2
 
 app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)
 
@@ -62,12 +57,7 @@ async def apply(
     """
     resources = load_resources(file)
     async with target.client() as client:
-        call = _AdminRpcCaller(client._router).call
-        version = NEW_CLUSTER
-        with suppress(PermissionDenied):  # Then queues get the newest settings, which an older cluster rejects.
-            request = cluster_pb2.DescribeClusterRequest(without_topics=True)
-            version = (await call(DESCRIBE_CLUSTER, request)).version.version
-        results = await apply_resources(call, resources, version, dry_run=dry_run)
+        results = await apply_resources(_AdminRpcCaller(client._router).call, resources, dry_run=dry_run)
     counts = Counter(result.state for result in results)
     rows = [
         {"resource": result.resource.title, "state": result.state.value, "detail": result.detail} for result in results

@@ -1,8 +1,9 @@
 """Translates the definitions of one virtual host into an import plan. This module does no I/O.
 
 Queues, exchanges and bindings become exactly what the AMQP listener creates from the same declarations, so applications
-can redeclare them. The plan also has the effects of the policies on each of them, for a cluster that cannot store
-policies. These change only settings, because an added argument would make the application's declaration differ.
+can redeclare them. The plan also has the effects of the policies on each of them, in case the cluster must not or
+will not store the policies. These change only settings, because an added argument would make the application's
+declaration differ.
 """
 
 from __future__ import annotations
