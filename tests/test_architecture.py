@@ -328,7 +328,8 @@ def imports() -> grimp.ImportGraph:
 
 
 @pytest.mark.parametrize(
-    "package", ["cli", "client", "common", "config", "core", "health", "mirror", "node", "protocols", "server"]
+    "package",
+    ["cli", "client", "common", "config", "core", "definitions", "health", "mirror", "node", "protocols", "server"],
 )
 def test_a_package_has_no_import_cycle_even_for_type_checking(imports: grimp.ImportGraph, package: str) -> None:
     members = imports.find_descendants(f"raftmq.{package}")

@@ -3,12 +3,10 @@
 file_schema         the models of the file, and its validation
 resource_loader     turns the file into resources, each with the request that creates it
 rabbitmq_resources  does the same for a file in RabbitMQ's format, which the package rabbitmq translates
-apply               compares the resources with a cluster, and creates those that are missing
 startup             applies the file that the configuration names when a node starts
 
 ``raftmq.mirror.state_catalog`` declares which kinds of state each format carries, and a test holds this package to it.
 
-Applying only ever creates. A resource that exists with other settings is reported and left alone, because a shorter
-retention or a lower limit would delete records, and a node with an outdated file would undo an operator's change.
-A start creates each resource only once, because the cluster remembers those that it has had.
+``raftmq.definitions`` applies the resources. A start creates each resource only once, because the cluster remembers
+those that it has had.
 """

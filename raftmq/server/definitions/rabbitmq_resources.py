@@ -18,24 +18,22 @@ from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, compile_pattern, validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
-from raftmq.errors import InvalidArgument
-from raftmq.node.broker.exchanges import binding_to_proto
-from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
-from raftmq.server.definitions.rabbitmq import export_schema
-from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
-from raftmq.server.definitions.resource_loader import (
+from raftmq.definitions.resources import (
     Identity,
     Resource,
     acl_identities,
     binding_identity,
     constant_request_factory,
     exchange_settings,
-    load_resources,
     policy_settings,
-    queue_resource,
-    vhost_resources,
 )
+from raftmq.errors import InvalidArgument
+from raftmq.node.broker.exchanges import binding_to_proto
+from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
+from raftmq.server.definitions.rabbitmq import export_schema
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
+from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
 

@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, field, replace
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from hashlib import blake2b
 from pathlib import Path
-from typing import Any, cast
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import Operation, Rule, operation_names, rule_from_proto, rule_to_proto
+from raftmq.common.auth.acl_rules import operation_names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
-from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.rpc import AnyMethod
-from raftmq.common.settings_schema import Value
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
+from raftmq.definitions.resources import (
+    Resource,
+    acl_identities,
+    binding_identity,
+    constant_request_factory,
+    exchange_settings,
+)
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import Declaration, to_broker_name
@@ -39,35 +40,6 @@ from raftmq.server.definitions.file_schema import (
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
-
-Identity = tuple[object, ...]
-"""Identifies a resource in a cluster. The first item is its kind."""
-
-
-@frozen
-class Resource:
-    title: str
-    """The kind and the name, for users."""
-    identity: Identity
-    method: AnyMethod
-    request: Callable[[], Any] = field(repr=False)
-    """Builds the request that creates the resource. Hashing a password takes long, so this is called only if the
-    resource is missing."""
-    settings: Mapping[str, Value] = field(default_factory=dict)
-    """The settings that the file states. Only these are compared with an existing resource."""
-    conflict: Callable[[Collection[Identity]], str] | None = None
-    """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
-
-    @property
-    def parts(self) -> Sequence[Identity]:
-        """The identities of what can be deleted separately: each operation of ACLs, or else the whole resource."""
-        kind, *parts = self.identity
-        return cast("list[Identity]", parts) if kind == "acls" else [self.identity]
-
-
-def identity_digest(identity: Identity) -> str:
-    """Return the digest by which the cluster remembers a resource. Clusters store it, so it must never change."""
-    return blake2b(json.dumps(identity, default=bytes.hex).encode(), digest_size=16).hexdigest()
 
 
 def load_resources(file: Path) -> list[Resource]:
@@ -110,10 +82,6 @@ def load_resources(file: Path) -> list[Resource]:
     if problems:
         raise ConfigError(str(file), problems)
     return resources
-
-
-def constant_request_factory(request: object) -> Callable[[], Any]:
-    return lambda: request
 
 
 def _sort_by_dependencies(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
@@ -159,30 +127,6 @@ def _build_set_user_request(name: str, password: str) -> access_pb2.SetUserReque
     return request
 
 
-def acl_identities(rule: Rule) -> Iterator[Identity]:
-    """Yield a comparison key for each operation, such as read or write, that an ACL rule allows or denies.
-
-    Operations are compared one by one, because several rules for the same name add up.
-    """
-    for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
-        yield from (("acl", rule.key, effect, operation) for operation in operation_names(operations))
-
-
-def with_only_acls(resource: Resource, parts: Collection[Identity]) -> Resource:
-    """Return a resource of ACLs that adds only the operations in `parts`."""
-    wanted = frozenset(parts)
-
-    def kept(rule: Rule, effect: str) -> int:
-        return sum(bit for bit in Operation if ("acl", rule.key, effect, *operation_names(bit)) in wanted)
-
-    def build_request() -> rules_pb2.AddRulesRequest:
-        rules = (rule_from_proto(message, "acl") for message in resource.request().rules)
-        narrowed = (replace(rule, allow=kept(rule, "allow"), deny=kept(rule, "deny")) for rule in rules)
-        return rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule) for rule in narrowed if rule.allow | rule.deny])
-
-    return replace(resource, identity=("acls", *parts), request=build_request)
-
-
 def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:
     for rule in acl.rules():
         message = rule_to_proto(rule)
@@ -200,15 +144,6 @@ def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:
         )
 
 
-def policy_settings(policy: admin_pb2.Policy) -> dict[str, Value]:
-    return {name: getattr(policy, name) for name in ("pattern", "definition", "apply_to", "priority")}
-
-
-def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str) -> dict[str, Value]:
-    name = exchanges_pb2.ExchangeKind.Name(kind)
-    return {"type": name.removeprefix("EXCHANGE_KIND_").lower(), "alternate": alternate}
-
-
 def _exchange_resources(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:
     check_name(key := to_broker_name(name), "name", "an exchange")
     kind = exchanges_pb2.ExchangeKind.Value(f"EXCHANGE_KIND_{exchange.type.upper()}")
@@ -219,12 +154,6 @@ def _exchange_resources(name: str, exchange: ExchangeDefinition) -> Iterator[Res
     yield Resource(
         f"exchange {name}", ("exchange", key), rpc_methods.DECLARE_EXCHANGE, constant_request_factory(request), settings
     )
-
-
-def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
-    headers = sorted((header.name, header.value) for header in binding.headers)
-    is_any = binding.match == exchanges_pb2.HEADER_MATCH_ANY
-    return "binding", exchange, binding.topic, binding.exchange, binding.routing_key, is_any, binding.label, *headers
 
 
 def _binding_resources(source: str, binding: BindingDefinition) -> Iterator[Resource]:

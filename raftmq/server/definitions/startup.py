@@ -10,14 +10,14 @@ import structlog
 
 from raftmq.common.auth.principals import NODE
 from raftmq.core.metadata.feature_gates import APPLIED_DEFINITIONS
+from raftmq.definitions.apply import ResourceState, Result, apply_resources
+from raftmq.definitions.resources import Resource, identity_digest
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.applied_definitions import remember_definitions
 from raftmq.node.controller.controller import Controller
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext
-from raftmq.server.definitions.apply import ResourceState, Result, apply_resources
-from raftmq.server.definitions.resource_loader import Resource, identity_digest
 
 PAUSE_FIRST_S = 0.25
 PAUSE_MAX_S = 60.0

@@ -15,10 +15,11 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource, Rule, rule_to_proto
 from raftmq.common.auth.principals import NODE
 from raftmq.common.rpc import AnyMethod
+from raftmq.definitions.apply import apply_resources
+from raftmq.definitions.inventory import Call
 from raftmq.errors import Unavailable
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
-from raftmq.server.definitions.apply import Call, apply_resources
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
 from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, permission, policy, queue, user

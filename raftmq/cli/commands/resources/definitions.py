@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.client.net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
-from raftmq.common.rpc import AnyMethod
-from raftmq.server.definitions.apply import ResourceState, apply_resources
+from raftmq.client.admin.rpc_caller import RpcCaller
+from raftmq.definitions.apply import ResourceState, apply_resources
 from raftmq.server.definitions.resource_loader import load_resources
 
 app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs that a file lists.", no_args_is_help=True)
@@ -22,11 +21,6 @@ app = typer.Typer(help="Create the topics, queues, exchanges, users and ACLs tha
 @app.callback()
 def _keep_as_command_group() -> None:
     """Make Typer treat 'apply' as a subcommand, even though it is the only one."""
-
-
-class _AdminRpcCaller(AdminApiBase):
-    async def call(self, method: AnyMethod, request: Any) -> Any:
-        return await (self._read if method.reads else self._write)(method, request, DEFAULT_TIMEOUT_MS)
 
 
 @app.command()
@@ -57,7 +51,7 @@ async def apply(
     """
     resources = load_resources(file)
     async with target.client() as client:
-        results = await apply_resources(_AdminRpcCaller(client._router).call, resources, dry_run=dry_run)
+        results = await apply_resources(RpcCaller(client._router).call, resources, dry_run=dry_run)
     counts = Counter(result.state for result in results)
     rows = [
         {"resource": result.resource.title, "state": result.state.value, "detail": result.detail} for result in results

@@ -3,42 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
 from enum import Enum
-from typing import Any, Protocol
-
-from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.rpc import Method
-from raftmq.common.settings_schema import Schema, Value
 from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.definitions.inventory import Call, Inventory, list_existing_resources
+from raftmq.definitions.resources import Resource, identity_digest, with_only_acls
 from raftmq.errors import AlreadyExists, RaftmqError
-from raftmq.server.definitions.resource_loader import (
-    Identity,
-    Resource,
-    acl_identities,
-    binding_identity,
-    exchange_settings,
-    identity_digest,
-    policy_settings,
-    with_only_acls,
-)
-from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, plans_pb2, queue_pb2, rules_pb2
-
-Inventory = dict[Identity, Mapping[str, Value]]
-"""The resources of a cluster, with their settings."""
-
-
-class Call(Protocol):
-    """Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
-
-    async def __call__[RequestT: Message, ResponseT: Message](
-        self, method: Method[RequestT, ResponseT], request: RequestT, /
-    ) -> ResponseT: ...
+from raftmq.settings import QUEUE_GROUP_SETTINGS
+from raftmq.v1 import plans_pb2
 
 
 class ResourceState(Enum):
@@ -79,7 +54,7 @@ async def apply_resources(
     `applied` has the digests of the identities that must not be created again. Raises RaftmqError if the cluster's
     resources cannot be listed.
     """
-    inventory = await _list_existing_resources(call, resources)
+    inventory = await list_existing_resources(call, resources)
     results = []
     new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
@@ -159,7 +134,7 @@ async def _create_resource(call: Call, resource: Resource) -> Result:
             await call(resource.method, await asyncio.to_thread(resource.request))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
-            result = _compare_with_existing(resource, await _list_existing_resources(call, [resource]))
+            result = _compare_with_existing(resource, await list_existing_resources(call, [resource]))
             return Result(resource, ResourceState.UNCHANGED) if result.state is ResourceState.MISSING else result
     except RaftmqError as error:
         return Result(resource, ResourceState.FAILED, str(error))
@@ -178,44 +153,3 @@ def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
         if present[name] != value
     ]
     return Result(resource, ResourceState.DIFFERENT if differences else ResourceState.UNCHANGED, "; ".join(differences))
-
-
-async def _list_existing_resources(call: Call, resources: Sequence[Resource]) -> Inventory:
-    """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
-    permissions."""
-    kinds = {resource.identity[0] for resource in resources}
-    if any(resource.conflict for resource in resources):
-        kinds |= {"user", "acls", "group", "topic"}
-    inventory: Inventory = {}
-    if kinds & {"vhost", "default queue type"}:
-        for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:
-            inventory["vhost", vhost.name] = {}
-            if vhost.default_queue_type:
-                inventory["default queue type", vhost.name] = {"default_queue_type": vhost.default_queue_type}
-    if "policy" in kinds:
-        for policy in (await call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
-            inventory["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
-    if "user" in kinds:
-        inventory |= {
-            ("user", user.name): {}
-            for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
-        }
-    if "acls" in kinds:
-        for rule in (await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
-            inventory |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
-    if "topic" in kinds:
-        for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:
-            layout = {"partitions": len(topic.partitions), "replicas": topic.replication_factor}
-            inventory["topic", topic.name] = _settings_with_defaults(TOPIC_SETTINGS, topic) | layout
-    if "group" in kinds:
-        for group in (await call(rpc_methods.LIST_GROUPS, queue_pb2.ListGroupsRequest())).groups:
-            inventory["group", group.topic, group.group] = _settings_with_defaults(QUEUE_GROUP_SETTINGS, group.settings)
-    if kinds & {"exchange", "binding"}:
-        for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
-            inventory["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
-            inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
-    return inventory
-
-
-def _settings_with_defaults(schema: Schema[Any], message: Any) -> dict[str, Value]:
-    return {setting.name: setting.default for setting in schema} | schema.explicit_values(message, strict=False)

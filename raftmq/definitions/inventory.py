@@ -1,0 +1,75 @@
+"""Lists the resources that a cluster has."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from google.protobuf.message import Message
+
+from raftmq.common import rpc_methods
+from raftmq.common.auth.acl_rules import rule_from_proto
+from raftmq.common.rpc import Method
+from raftmq.common.settings_schema import Schema, Value
+from raftmq.definitions.resources import (
+    Identity,
+    Resource,
+    acl_identities,
+    binding_identity,
+    exchange_settings,
+    policy_settings,
+)
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+
+Inventory = dict[Identity, Mapping[str, Value]]
+"""The resources of a cluster, with their settings."""
+
+
+class Call(Protocol):
+    """Calls a method of the broker, from inside a node or over gRPC. Raises RaftmqError."""
+
+    async def __call__[RequestT: Message, ResponseT: Message](
+        self, method: Method[RequestT, ResponseT], request: RequestT, /
+    ) -> ResponseT: ...
+
+
+async def list_existing_resources(call: Call, resources: Sequence[Resource]) -> Inventory:
+    """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
+    permissions."""
+    kinds = {resource.identity[0] for resource in resources}
+    if any(resource.conflict for resource in resources):
+        kinds |= {"user", "acls", "group", "topic"}
+    inventory: Inventory = {}
+    if kinds & {"vhost", "default queue type"}:
+        for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:
+            inventory["vhost", vhost.name] = {}
+            if vhost.default_queue_type:
+                inventory["default queue type", vhost.name] = {"default_queue_type": vhost.default_queue_type}
+    if "policy" in kinds:
+        for policy in (await call(rpc_methods.LIST_POLICIES, admin_pb2.ListPoliciesRequest())).policies:
+            inventory["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
+    if "user" in kinds:
+        inventory |= {
+            ("user", user.name): {}
+            for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
+        }
+    if "acls" in kinds:
+        for rule in (await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
+            inventory |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
+    if "topic" in kinds:
+        for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:
+            layout = {"partitions": len(topic.partitions), "replicas": topic.replication_factor}
+            inventory["topic", topic.name] = _settings_with_defaults(TOPIC_SETTINGS, topic) | layout
+    if "group" in kinds:
+        for group in (await call(rpc_methods.LIST_GROUPS, queue_pb2.ListGroupsRequest())).groups:
+            inventory["group", group.topic, group.group] = _settings_with_defaults(QUEUE_GROUP_SETTINGS, group.settings)
+    if kinds & {"exchange", "binding"}:
+        for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
+            inventory["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
+    return inventory
+
+
+def _settings_with_defaults(schema: Schema[Any], message: Any) -> dict[str, Value]:
+    return {setting.name: setting.default for setting in schema} | schema.explicit_values(message, strict=False)
