@@ -1,8 +1,9 @@
 """Makes a cluster have a list of resources, such as topics, queues, exchanges, users and ACLs.
 
-resources  a resource, with the request that creates it
-inventory  lists the resources that a cluster has
-apply      compares resources with a cluster, and creates those that are missing
+resources      a resource, with the request that creates it
+inventory      lists the resources that a cluster has
+apply          compares resources with a cluster, and creates those that are missing
+bulk_creation  creates many resources with few or concurrent requests
 
 The package uses only the broker's API, so that both nodes and clients can call it. ``raftmq.server.definitions`` reads
 resources from files.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from enum import Enum
 
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.definitions.bulk_creation import create_in_bulk, create_topics
 from raftmq.definitions.inventory import Call, Inventory, list_existing_resources
 from raftmq.definitions.resources import Resource, identity_digest, with_only_acls
 from raftmq.errors import AlreadyExists, RaftmqError
@@ -34,6 +35,13 @@ class Result:
     """The differences, or the reason for the failure."""
     is_blocked: bool = False
     """Whether the resource is DIFFERENT because a conflict keeps it from being created."""
+    error: RaftmqError | None = None
+    """The error of the call that FAILED."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the resource was created, or would be without a dry run."""
+        return self.state in (ResourceState.CREATED, ResourceState.MISSING)
 
     @property
     def exists(self) -> bool:
@@ -44,17 +52,28 @@ class Result:
 
 
 async def apply_resources(
-    call: Call, resources: Sequence[Resource], *, dry_run: bool = False, applied: Container[str] = ()
+    call: Call,
+    resources: Sequence[Resource],
+    *,
+    dry_run: bool = False,
+    in_bulk: bool = False,
+    inventory: Inventory | None = None,
+    applied: Container[str] = (),
 ) -> list[Result]:
     """Create the missing resources, and return a result for each resource.
 
     One failure does not stop the others, except that a policy is not created without those that precede it in its
     virtual host. They have a higher priority, and may exempt queues from its limits.
 
-    `applied` has the digests of the identities that must not be created again. Raises RaftmqError if the cluster's
-    resources cannot be listed.
+    in_bulk: compare all resources first, and then create them in batches, which is much faster. A failure then leaves
+    the resources of later batches MISSING. A dry run in bulk also has the cluster validate the new topics.
+    inventory: the cluster's resources, if the caller has already listed them.
+    applied: the digests of the identities that must not be created again.
+
+    Raises RaftmqError if the cluster's resources cannot be listed.
     """
-    inventory = await list_existing_resources(call, resources)
+    if inventory is None:
+        inventory = await list_existing_resources(call, _kinds_to_list(resources))
     results = []
     new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
@@ -70,7 +89,7 @@ async def apply_resources(
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
         elif result.state is ResourceState.MISSING and (failure := await _refuse_deletion(call, resource, inventory)):
             result = failure
-        elif result.state is ResourceState.MISSING and not dry_run:
+        elif result.state is ResourceState.MISSING and not (dry_run or in_bulk):
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
             else:
@@ -84,6 +103,46 @@ async def apply_resources(
         ):
             missing_policies.setdefault(name, result)
         results.append(result)
+    if in_bulk:
+        return await _finish_in_bulk(call, results, inventory, dry_run=dry_run)
+    return results
+
+
+def raise_first_error(results: Iterable[Result]) -> None:
+    for result in results:
+        if result.error is not None:
+            raise result.error
+
+
+def _kinds_to_list(resources: Sequence[Resource]) -> set[str]:
+    kinds = {resource.kind for resource in resources}
+    if any(resource.conflict for resource in resources):
+        kinds |= {"user", "acls", "group", "topic"}
+    return kinds
+
+
+async def _finish_in_bulk(call: Call, compared: list[Result], inventory: Inventory, *, dry_run: bool) -> list[Result]:
+    """Create the MISSING resources, and return the updated results.
+
+    A dry run only validates topics. It leaves out those of virtual hosts that the inventory lacks, which would fail.
+    """
+    missing = {at: result.resource for at, result in enumerate(compared) if result.state is ResourceState.MISSING}
+    if dry_run:
+        prefixes = {"", *(VirtualHost(str(identity[1])).prefix for identity in inventory if identity[0] == "vhost")}
+        missing = {
+            at: resource
+            for at, resource in missing.items()
+            if resource.kind == "topic" and prefix_of(str(resource.identity[1])) in prefixes
+        }
+        errors = await create_topics(call, [*missing.values()], validate_only=True)
+    else:
+        errors = await create_in_bulk(call, [*missing.values()])
+    results = compared.copy()
+    for (at, resource), error in zip(missing.items(), errors, strict=False):
+        if error is not None:
+            results[at] = Result(resource, ResourceState.FAILED, str(error), error=error)
+        elif not dry_run:
+            results[at] = Result(resource, ResourceState.CREATED)
     return results
 
 
@@ -101,9 +160,7 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
     """Return the result of a missing resource whose creation may delete existing messages, or else None."""
     kind, name, *rest = resource.identity
     change = plans_pb2.MakePlanRequest()
-    if kind == "policy" and any(
-        other[0] == "topic" and VirtualHost(str(name)).contains(str(other[1])) for other in inventory
-    ):
+    if kind == "policy" and _has_topics(VirtualHost(str(name)), inventory):
         change.set_policy.CopyFrom(resource.request())
     elif kind == "group" and ("topic", name) in inventory and resource.settings.get("retention", "log") != "log":
         settings = QUEUE_GROUP_SETTINGS.format_assignments(resource.settings)
@@ -117,7 +174,7 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
     except AlreadyExists:
         return None
     except RaftmqError as error:
-        return Result(resource, ResourceState.FAILED, f"cannot tell whether it deletes messages: {error}")
+        return Result(resource, ResourceState.FAILED, f"cannot tell whether it deletes messages: {error}", error=error)
     if plan.removed_records:
         counted = " ".join(detail for detail in plan.details if "existing" in detail)
         command = "policy set" if kind == "policy" else "queue create"
@@ -128,21 +185,25 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
     return None
 
 
+def _has_topics(vhost: VirtualHost, inventory: Inventory) -> bool:
+    return any(identity[0] == "topic" and vhost.contains(str(identity[1])) for identity in inventory)
+
+
 async def _create_resource(call: Call, resource: Resource) -> Result:
     try:
         try:
             await call(resource.method, await asyncio.to_thread(resource.request))
         except AlreadyExists:
             # Another node applies the same file, or the node that listed the resources was behind.
-            result = _compare_with_existing(resource, await list_existing_resources(call, [resource]))
+            result = _compare_with_existing(resource, await list_existing_resources(call, {resource.kind}))
             return Result(resource, ResourceState.UNCHANGED) if result.state is ResourceState.MISSING else result
     except RaftmqError as error:
-        return Result(resource, ResourceState.FAILED, str(error))
+        return Result(resource, ResourceState.FAILED, str(error), error=error)
     return Result(resource, ResourceState.CREATED)
 
 
 def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
-    if resource.identity[0] == "acls":
+    if resource.kind == "acls":
         is_whole = all(part in inventory for part in resource.parts)
         return Result(resource, ResourceState.UNCHANGED if is_whole else ResourceState.MISSING)
     if (present := inventory.get(resource.identity)) is None:

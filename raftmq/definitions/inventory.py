@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Set
 from typing import Any, Protocol
 
 from google.protobuf.message import Message
@@ -11,14 +11,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import Schema, Value
-from raftmq.definitions.resources import (
-    Identity,
-    Resource,
-    acl_identities,
-    binding_identity,
-    exchange_settings,
-    policy_settings,
-)
+from raftmq.definitions.resources import Identity, acl_identities, binding_identity, exchange_settings, policy_settings
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
@@ -34,12 +27,8 @@ class Call(Protocol):
     ) -> ResponseT: ...
 
 
-async def list_existing_resources(call: Call, resources: Sequence[Resource]) -> Inventory:
-    """List the cluster's existing resources, but only of the kinds in the file. Other kinds could need more
-    permissions."""
-    kinds = {resource.identity[0] for resource in resources}
-    if any(resource.conflict for resource in resources):
-        kinds |= {"user", "acls", "group", "topic"}
+async def list_existing_resources(call: Call, kinds: Set[str]) -> Inventory:
+    """List the cluster's resources of the given kinds. Other kinds could need more permissions. Raises RaftmqError."""
     inventory: Inventory = {}
     if kinds & {"vhost", "default queue type"}:
         for vhost in (await call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())).virtual_hosts:
@@ -66,7 +55,8 @@ async def list_existing_resources(call: Call, resources: Sequence[Resource]) -> 
             inventory["group", group.topic, group.group] = _settings_with_defaults(QUEUE_GROUP_SETTINGS, group.settings)
     if kinds & {"exchange", "binding"}:
         for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
-            inventory["exchange", exchange.name] = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            settings = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            inventory["exchange", exchange.name] = settings | {"label": exchange.label}
             inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
     return inventory
 

@@ -33,6 +33,10 @@ class Resource:
     """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
 
     @property
+    def kind(self) -> str:
+        return str(self.identity[0])
+
+    @property
     def parts(self) -> Sequence[Identity]:
         """The identities of what can be deleted separately: each operation of ACLs, or else the whole resource."""
         kind, *parts = self.identity

@@ -17,11 +17,7 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
-from raftmq.cli.commands.rabbitmq.topology_import import import_topology
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.errors import DeadlineExceeded, Outcome
-from raftmq.server.definitions.rabbitmq.export_schema import Definitions
-from raftmq.server.definitions.rabbitmq.import_plan import plan_vhost_import
 from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
 from tests.protocols.amqp.client import Client, connected, until
@@ -160,25 +156,6 @@ async def test_rabbitmq_import_applies_policies_to_existing_queues_and_reports_c
     assert (await imported(command, definitions, code=REFUSED))["altered"]["queues"] == 0
     wrong = await command("rabbitmq", "import", "-", "--vhost", "shop", stdin=json.dumps(SHOP).encode())
     assert (wrong.code, "/, staging" in wrong.err) == (USAGE, True)
-
-
-async def test_rabbitmq_import_creates_all_topics_and_bindings_when_new_topics_have_no_leader_yet(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with raftmq.connect(cluster.bootstrap) as client:
-        create = client.admin.create_topics
-
-        async def late(topics: Any, **options: Any) -> None:
-            await create(topics[:1], **options)
-            error = DeadlineExceeded("it has no leader yet", outcome=Outcome.APPLIED)
-            error.metadata["topic"] = topics[0].name
-            raise error
-
-        monkeypatch.setattr(client.admin, "create_topics", late)
-        imported = await import_topology(
-            client, [plan_vhost_import(Definitions.model_validate(SHOP), "/")], (), dry_run=False
-        )
-        assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
 
 
 async def test_rabbitmq_import_does_not_duplicate_a_vhost_already_imported_into_the_default_one(

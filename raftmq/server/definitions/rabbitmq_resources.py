@@ -1,12 +1,10 @@
-"""Turns a definitions file in RabbitMQ's format into the queues, exchanges, users and other resources to create. They
-are the same that ``raftmq rabbitmq import`` creates.
-"""
+"""Turns the plan of a RabbitMQ import into resources, for a node that starts and for ``raftmq rabbitmq import``."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +14,7 @@ from raftmq.common.auth.scram import Verifier
 from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.core.metadata.policies import PolicySet, compile_pattern, validate_policy
+from raftmq.core.metadata.policies import PolicySet, validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.definitions.resources import (
     Identity,
@@ -31,7 +29,7 @@ from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.server.definitions.rabbitmq import export_schema
-from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, access_plan_of
+from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, PlannedUser, access_plan_of
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
 from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
@@ -71,29 +69,36 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
 
 
 def _topology_resources(plan: Plan) -> Iterator[Resource]:
-    vhost = plan.vhost.name
-    yield from vhost_resources(vhost, plan.default_queue_type)
+    yield from vhost_resources(plan.vhost.name, plan.default_queue_type)
     for policy in plan.policies:
         try:
-            request = admin_pb2.SetPolicyRequest(
-                policy=admin_pb2.Policy(**asdict(validate_policy(policy))), only_new=True
-            )
+            resource = policy_resource(validate_policy(policy))
         except InvalidArgument as error:
             raise ValueError(f"policy {policy.name}: {error}") from None
-        identity = ("policy", vhost, policy.name, policy.is_operator)
-        settings = policy_settings(request.policy)
-        conflict = partial(_policy_conflict, plan, policy)
-        yield Resource(
-            f"policy {policy.name} in {vhost}",
-            identity,
-            rpc_methods.SET_POLICY,
-            constant_request_factory(request),
-            settings,
-            conflict,
-        )
+        yield replace(resource, conflict=partial(_policy_conflict, plan, policy))
     plan.undo_policy_effects()
+    yield from queue_resources(plan)
+    yield from exchange_resources(plan)
+    yield from binding_resources(plan)
+
+
+def policy_resource(policy: PolicySet) -> Resource:
+    request = admin_pb2.SetPolicyRequest(policy=admin_pb2.Policy(**asdict(policy)), only_new=True)
+    return Resource(
+        f"policy {policy.name} in {policy.vhost}",
+        ("policy", policy.vhost, policy.name, policy.is_operator),
+        rpc_methods.SET_POLICY,
+        constant_request_factory(request),
+        policy_settings(request.policy),
+    )
+
+
+def queue_resources(plan: Plan) -> Iterator[Resource]:
     for key, queue in plan.queues.items():
         yield queue_resource(key, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments))
+
+
+def exchange_resources(plan: Plan) -> Iterator[Resource]:
     for key, exchange in plan.exchanges.items():
         kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
         declaration = exchanges_pb2.DeclareExchangeRequest(
@@ -107,10 +112,13 @@ def _topology_resources(plan: Plan) -> Iterator[Resource]:
             constant_request_factory(declaration),
             settings,
         )
+
+
+def binding_resources(plan: Plan) -> Iterator[Resource]:
     for (source, binding), bound in plan.bindings.items():
         bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(binding), brief=True)
         yield Resource(
-            f"binding {bound} in {vhost}",
+            f"binding {bound} in {plan.vhost.name}",
             binding_identity(source, bind.binding),
             rpc_methods.BIND,
             constant_request_factory(bind),
@@ -118,32 +126,53 @@ def _topology_resources(plan: Plan) -> Iterator[Resource]:
 
 
 def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identity]) -> str:
-    """Return an error message if a new policy would change an existing queue of SQS or gRPC clients."""
-    if STORAGE_KEYS.issuperset(decode(policy.definition)):
+    if STORAGE_KEYS.issuperset(decode(policy.definition)) or not (topic := find_other_queue(plan, [policy], existing)):
         return ""
+    return f"it would also change {topic}, a queue of SQS or gRPC clients: create it with 'raftmq policy set'"
+
+
+def find_other_queue(plan: Plan, policies: Collection[PolicySet], existing: Collection[Identity]) -> str | None:
+    """Return an existing queue of SQS or gRPC clients to which one of the plan's `policies` would apply."""
+    names = {(policy.name, policy.is_operator) for policy in policies}
     for topic in (str(identity[1]) for identity in existing if identity[0] == "group" and identity[2] != AMQP):
-        if plan.vhost.contains(topic) and compile_pattern(policy.pattern).search(local_name(topic)):
-            applied = plan.policy_of(local_name(topic), QUORUM)
-            if applied is not None and policy.name == (applied.operator_name if policy.is_operator else applied.name):
-                return (
-                    f"it would also change {topic}, a queue of SQS or gRPC clients: create it with 'raftmq policy set'"
-                )
-    return ""
+        applied = plan.policy_of(local_name(topic), QUORUM) if plan.vhost.contains(topic) else None
+        if applied is not None and names & {(applied.name, False), (applied.operator_name, True)}:
+            return topic
+    return None
 
 
-def _user_conflict(name: str, planned: Collection[Identity], existing: Collection[Identity]) -> str:
-    """Return an error message if ACL rules that are not part of the import already allow access to a new user's name.
+def user_resource(name: str, user: PlannedUser, administrators: Collection[str] = ()) -> Resource:
+    """Return a user who has a password. It is not created if its name has more permissions in the cluster than the
+    import would give it, as the `administrators` have.
 
-    Such rules may be meant for a client certificate with that name, and the imported password would gain them.
+    RabbitMQ's administrators are exempt, because they were trusted with everything there.
+    """
+    assert user.make_verifiers is not None
+    create = partial(_build_set_user_request, name, user.make_verifiers)
+    conflict = None if user.is_administrator else partial(_user_conflict, name, user, administrators)
+    return Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, create, conflict=conflict)
+
+
+def _user_conflict(
+    name: str, user: PlannedUser, administrators: Collection[str], existing: Collection[Identity]
+) -> str:
+    """Return an error message if a new user's name already has permissions that are not part of the import.
+
+    They may be meant for a client certificate with that name, and the imported password would gain them.
     """
     if ("user", name) in existing:
         return ""
+    planned = frozenset(_planned_acls(user))
     allowed = (
         identity for identity in existing if identity[0] == "acl" and identity[2] == "allow" and identity not in planned
     )
-    if any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed):
+    if name in administrators or any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed):
         return "the name already has other permissions in raftmq, which the imported password would gain"
     return ""
+
+
+def _planned_acls(user: PlannedUser) -> list[Identity]:
+    return [identity for rule in user.rules.values() for identity in acl_identities(rule)]
 
 
 def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
@@ -151,18 +180,16 @@ def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
     never apply without the deny rules.
     """
     for name, user in plan.users.items():
-        rules = user.rules.values()
         conflict = None
-        planned = [identity for rule in rules for identity in acl_identities(rule)]
         if user.make_verifiers is not None:
-            conflict = None if user.is_administrator else partial(_user_conflict, name, frozenset(planned))
-            create = partial(_build_set_user_request, name, user.make_verifiers)
-            yield Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, create, conflict=conflict)
-        if rules:
-            request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules))
+            resource = user_resource(name, user)
+            conflict = resource.conflict
+            yield resource
+        if user.rules:
+            request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, user.rules.values()))
             yield Resource(
                 f"ACLs for {name}",
-                ("acls", *planned),
+                ("acls", *_planned_acls(user)),
                 rpc_methods.ADD_RULES,
                 constant_request_factory(request),
                 conflict=conflict,

@@ -9,7 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import operation_names, rule_from_proto, rule_to_proto
+from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
@@ -129,19 +129,22 @@ def _build_set_user_request(name: str, password: str) -> access_pb2.SetUserReque
 
 def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:
     for rule in acl.rules():
-        message = rule_to_proto(rule)
-        rule_from_proto(message, "acl")  # This validates the names.
-        effects = [
-            f"{word} {','.join(operation_names(bits))}"
-            for word, bits in (("allow", rule.allow), ("deny", rule.deny))
-            if bits
-        ]
-        yield Resource(
-            f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
-            ("acls", *acl_identities(rule)),
-            rpc_methods.ADD_RULES,
-            constant_request_factory(rules_pb2.AddRulesRequest(rules=[message])),
-        )
+        rule_from_proto(rule_to_proto(rule), "acl")  # This validates the names.
+        yield acl_resource(rule)
+
+
+def acl_resource(rule: Rule) -> Resource:
+    effects = [
+        f"{word} {','.join(operation_names(bits))}"
+        for word, bits in (("allow", rule.allow), ("deny", rule.deny))
+        if bits
+    ]
+    return Resource(
+        f"ACL for {rule.user} on {rule.resource.name.lower()} {rule.name} ({'; '.join(effects)})",
+        ("acls", *acl_identities(rule)),
+        rpc_methods.ADD_RULES,
+        constant_request_factory(rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])),
+    )
 
 
 def _exchange_resources(name: str, exchange: ExchangeDefinition) -> Iterator[Resource]:

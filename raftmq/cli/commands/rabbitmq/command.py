@@ -16,8 +16,9 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, Work, YesOption, client_command
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
 from raftmq.cli.commands.rabbitmq.access_import import import_access
+from raftmq.cli.commands.rabbitmq.import_run import KINDS, ImportResult, ImportRun
 from raftmq.cli.commands.rabbitmq.message_transfer import QueueTransfer
-from raftmq.cli.commands.rabbitmq.topology_import import KINDS, ImportResult, import_topology
+from raftmq.cli.commands.rabbitmq.topology_import import import_topology
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import build_read_options
 from raftmq.cli.removal_prompts import confirm_if_counted
@@ -77,11 +78,13 @@ async def import_definitions(
     vhosts = vhost_selection.select_vhosts(exported, vhost, into)
     async with target.client() as client:
         with output.notices.status("importing"):
-            vhosts, new = await vhost_selection.destinations_of_import(client, exported, vhosts, vhost, into)
+            vhosts = await vhost_selection.destinations_of_import(client, exported, vhosts, vhost, into)
             plans = plan_vhost_imports(exported, vhosts)
             access = AccessPlan() if skip_users else access_plan_of(exported, vhosts, all_users=vhost is None)
-            outcome = await import_topology(client, plans, new, dry_run=dry_run)
-            await import_access(client, access, outcome, dry_run=dry_run)
+            run = ImportRun(client, dry_run)
+            await import_topology(run, plans)
+            await import_access(run, access)
+    outcome = run.result
     _show_import_result(
         *_collect_skipped_and_changed(exported, vhosts, plans, access), outcome, dry_run=dry_run, as_json=as_json
     )

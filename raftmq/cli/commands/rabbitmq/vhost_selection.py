@@ -40,34 +40,29 @@ def select_vhosts(definitions: Definitions, vhost: str | None, into: str | None)
     return {vhost or next(iter(used), "/"): VirtualHost(into)}
 
 
-async def default_queue_types(client: Client) -> dict[VirtualHost, str]:
-    """Return the default queue type of each virtual host that the caller may see, or "" if it was never set."""
-    return {VirtualHost(vhost.name): vhost.default_queue_type for vhost in await client.admin.list_virtual_hosts()}
-
-
 async def existing_vhosts(client: Client) -> set[VirtualHost]:
     """Return the virtual hosts of the cluster that the caller may see."""
-    return set(await default_queue_types(client))
+    return {VirtualHost(vhost.name) for vhost in await client.admin.list_virtual_hosts()}
 
 
 async def destinations_of_import(
     client: Client, definitions: Definitions, vhosts: dict[str, VirtualHost], vhost: str | None, into: str | None
-) -> tuple[dict[str, VirtualHost], list[VirtualHost]]:
-    """Return the destination of each RabbitMQ virtual host to import, and the virtual hosts that must be created.
+) -> dict[str, VirtualHost]:
+    """Return the destination of each RabbitMQ virtual host to import.
 
     Raises CommandError if the queues of a new virtual host may already have been imported into ``/``.
     """
     existing = await existing_vhosts(client)
     new = [destination for destination in vhosts.values() if destination not in existing]
     if into is not None or not new:
-        return vhosts, new
+        return vhosts
     queues = {topic.name for topic in await client.admin.list_topics() if topic.amqp_settings}
     if existing == {DEFAULT_VHOST} and (earlier := earlier_import(definitions, vhost, queues)):
         notice = f"the queues of virtual host {earlier} are already in /, so the import continues there"
         output.print_notice(output.make_printable(f"{notice}; to keep them separate, use --into {earlier}"))
-        return {earlier: DEFAULT_VHOST}, []
+        return {earlier: DEFAULT_VHOST}
     _reject_reimported_queues(definitions, new, queues)
-    return vhosts, new
+    return vhosts
 
 
 def earlier_import(definitions: Definitions, vhost: str | None, queues: Collection[str]) -> str | None:
